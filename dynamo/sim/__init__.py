@@ -15,8 +15,17 @@
     report = run(7)
     assert not report.violations, report.story()
 
-Start with `checkers.oracle`, which lists the invariants. In the code, a `Draw` is a generated
-scenario, its `weather` is the network conditions, and its `habits` are the client profiles.
+Start with `checkers.oracle`, which lists the invariants. Some names are not standard terms, and
+remain because they are public:
+
+    Draw                 a generated scenario
+    weather              the network conditions of a `Draw` or of `World.network`
+    habits, habit        the client profiles of a `Draw`, and the profile of one client
+    World.judges         the checkers
+    World.census         the global view of the membership
+    World.forsake        lose a host and its disk permanently
+    World.doom           make a node crash in its next writing step
+    Oracle.accuse        report a violation
 """
 
 from __future__ import annotations

@@ -404,7 +404,10 @@ def test_a_slower_clock_does_not_bring_an_expired_value_back():
     version, value = Version(), [1_000, b"payload", 2_000]
     context = seal_context(b"secret", b"k", {bytes(12): 1})
     responses = [m.GetOk(0, context, values, []) for values in ([value], [], [value])]
-    changes = [version.accept(version.without_expired(x, 2_000)) for x in responses]
+    changes = []
+    for response in responses:
+        version.record_expired(response, 2_000)
+        changes.append(version.accept(version.without_expired(response)))
     assert changes == [True, True, False]
 
 

@@ -106,7 +106,7 @@ def test_only_a_value_that_is_sent_in_chunks_may_be_overtaken_without_faults(
         return PutResult(write, OK, False, KnownState(b"", 0, [b"\0a2", b"\0b1"][:listed]))
 
     monkeypatch.setattr(actions, "_overwrite", overwrite)
-    list(actions.storm(client))
+    list(actions.overwrite_hot_key(client))
     assert bench.numbers() == expected
 
 

@@ -85,7 +85,7 @@ def test_uncommitted_put_counts_as_stored_where_its_successor_is(
     bench.disk(1).put(IDS, put_id("a1"), SKEY[:2] + SKEY)
     bench.store((A, 2, [value("a2")]), at=1)
     bench.keep([bench.owners[0]], *replaced, (B, 1, [value("b1")]))
-    world._before_answer("c0", m.PutOk(9, b"", [], [], []))
+    world._before_response("c0", m.PutOk(9, b"", [], [], []))
     assert bench.numbers() == numbers
 
 
@@ -479,7 +479,7 @@ def test_watch_may_omit_a_stored_value_only_after_its_ttl_in_true_time(
 ) -> None:
     """The timestamps are an hour ahead of the replicas, as after their clocks have gone back."""
     world = bench.world
-    watches = WatchClients(world, 1, 0, calm=True)
+    watches = WatchClients(world, 1, 0, is_faultless=True)
     (client,) = watches._all
     client.stop()
     client.delivered = {KEY: Delivered()}
@@ -560,7 +560,7 @@ def test_last_write_wins_is_not_checked_while_a_node_lacks_the_bucket_properties
     world = Bench().world
     checker = lww.lww_checker(world)
     assert checker.excuses(world.now_ms)  # the properties are not set yet
-    lww.establish(world)
+    lww.install_lww(world)
     world.run_until(world.now_ms + 1)
     assert not checker.excuses(world.now_ms)
     del world.hosts["n2"].node.cluster.properties[lww.BUCKET.hex()]

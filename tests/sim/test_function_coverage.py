@@ -20,7 +20,7 @@ from dynamo.sim.campaigns.function_coverage import (
 )
 from dynamo.sim.campaigns.jobs import Job, Outcome
 from dynamo.sim.campaigns.totals import CampaignTotals
-from dynamo.sim.campaigns.worker_pool import perform
+from dynamo.sim.campaigns.worker_pool import run_job
 from dynamo.sim.runs.profiles import short
 from tests.support import ROOT
 
@@ -123,7 +123,7 @@ def test_functions_that_the_swarm_does_not_reach_and_their_tests_exist() -> None
 @pytest.mark.quick
 def test_recording_does_not_change_the_digest() -> None:
     job = Job(1, draw=replace(short(1), load_ms=200, kinds=()))
-    plain, recorded = perform(job), perform(replace(job, coverage=True))
+    plain, recorded = run_job(job), run_job(replace(job, coverage=True))
     assert plain.digest
     assert recorded.digest == plain.digest
     assert plain.functions == []

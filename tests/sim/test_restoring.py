@@ -113,6 +113,6 @@ def test_a_clone_must_list_a_write_that_only_it_has_unless_that_has_expired(
     clone = world.clones.hosts[alias]
     clone.disk.put(IDS, put.put_id, b"")
     clone.disk.commit()
-    world.clones._gave_up[alias] = 0
-    world.clones._check_aside(clone, clone.node)
+    world.clones._yielded_ms[alias] = 0
+    world.clones._check_yielded(clone, clone.node)
     assert bench.numbers() == expected

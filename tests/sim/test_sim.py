@@ -389,10 +389,10 @@ def test_an_acknowledgement_is_checked_against_the_disks() -> None:
     cluster.run(20)
     request = m.Put(99, 0, KEY, 1, 0, m.BLIND, b"", op.put_id, 0, m.ALL, 0, 0, 0, b"")
     world.watch_put("c0", write, request)
-    world._before_answer("c0", m.PutOk(99, b"", [], [], [], b""))
+    world._before_response("c0", m.PutOk(99, b"", [], [], [], b""))
     assert oracle.violations == []
     world.hosts["n3"].disk.delete(OBJECTS, ring.storage_key(KEY, CONFIG.partitions))
-    world._before_answer("c0", m.PutOk(99, b"", [], [], [], b""))
+    world._before_response("c0", m.PutOk(99, b"", [], [], [], b""))
     assert [violation.number for violation in oracle.violations] == ["I12"]
 
 
@@ -414,7 +414,7 @@ def test_a_hint_counts_only_toward_a_sloppy_w(
     disk.held = lambda *_: held  # as if the row were a hint
     request = m.Put(99, 0, KEY, 1, 0, m.BLIND, b"", op.put_id, 0, 0, 0, 0, 0, b"")
     world.watch_put("c0", write, structs.replace(request, w=w, pw=pw, flags=flags))
-    world._before_answer("c0", m.PutOk(99, b"", [], [], [], b""))
+    world._before_response("c0", m.PutOk(99, b"", [], [], [], b""))
     assert [violation.number for violation in oracle.violations] == expected
 
 

@@ -33,7 +33,7 @@ from dynamo.sim.runs.environment import EXTREMES
 from dynamo.sim.runs.liveness import LivenessPhase
 from dynamo.sim.runs.profiles import PROFILES, deletes, short
 from dynamo.sim.runs.simulation import Draw, Report, faults_of, run
-from dynamo.sim.runs.timeline_text import fault_in_words
+from dynamo.sim.runs.timeline_text import describe_fault
 from dynamo.storage.contract import StoreFailed
 from tests.support.repetitions import slow_after
 from tests.support.rings.simulated.config import CONFIG
@@ -723,6 +723,6 @@ def test_data_loss_faults_require_w_of_at_least_two() -> None:
 
 def test_every_kind_of_fault_can_be_described_in_a_timeline() -> None:
     for kind in KINDS:
-        host, text = fault_in_words("fault", (kind, "n2", 250, [], False, 7))
+        host, text = describe_fault("fault", (kind, "n2", 250, [], False, 7))
         assert host == "n2"
         assert ("all nodes" if kind == "blackout" else "n2") in text

@@ -48,9 +48,9 @@ BUG = "nothing-superseded"  # caught by the first seed that overwrites a value
 
 
 def performed(job: Job) -> Outcome:
-    from dynamo.sim.campaigns.worker_pool import perform
+    from dynamo.sim.campaigns.worker_pool import run_job
 
-    return perform(job)
+    return run_job(job)
 
 
 def a_regression(**changes: Any) -> Regression:
@@ -279,12 +279,12 @@ Node.commit = lambda self: sorted(real(self), key=lambda one: hash(str(one[0])))
 """
 HANGS = """
 from dynamo.sim.campaigns import worker_pool
-real = worker_pool.perform
-def perform(job):
+real = worker_pool.run_job
+def run_job(job):
     while job.seed == 3:
         pass
     return real(job)
-worker_pool.perform = perform
+worker_pool.run_job = run_job
 """
 DIES = HANGS.replace("while", "if").replace("pass", "print('last words'); import os; os.abort()")
 RAISES = HANGS.replace("while", "if").replace("pass", "raise OSError('a broken simulator')")

@@ -65,14 +65,14 @@ class Inspector(AdminEndpoint):
     def __init__(self, world: World) -> None:
         super().__init__(world, NAME)
         self.answers: dict[tuple[str, str], dict[str, Any]] = {}  # latest by (node, query)
-        self._asked: dict[int, tuple[str, str]] = {}
+        self._pending: dict[int, tuple[str, str]] = {}
 
     def ask(self, node: str, what: str) -> None:
         """Send a query to one node. The response arrives later, if at all."""
         self._req += 1
-        self._asked[self._req] = (node, what)
-        if len(self._asked) > PENDING_MAX:
-            del self._asked[next(iter(self._asked))]
+        self._pending[self._req] = (node, what)
+        if len(self._pending) > PENDING_MAX:
+            del self._pending[next(iter(self._pending))]
         self.send(node, [m.Status(self._req, TIMEOUT_MS, what)])
 
     def judge(self, keys: list[bytes]) -> None:
@@ -98,21 +98,21 @@ class Inspector(AdminEndpoint):
                     row = response["row"]["digest"] if response["row"] else ""
                     self._compare(name, f"row of {key!r}", row, record[:CHECKSUM_BYTES].hex())
 
-    def _compare(self, node: str, what: str, response: object, there: object) -> None:
-        if response != there:
+    def _compare(self, node: str, what: str, response: object, expected: object) -> None:
+        if response != expected:
             self._world.oracle.accuse(
-                "I5", b"", f"{node} reports {what} as {response}, but it is {there}"
+                "I5", b"", f"{node} reports {what} as {response}, but it is {expected}"
             )
 
     def receive(self, now_ms: int, frame: Frame) -> None:
         for message in frame.body:
-            asked = self._asked.pop(message.req, None)
+            pending = self._pending.pop(message.req, None)
             is_overloaded = isinstance(message, m.Failed) and message.code == m.OVERLOADED
-            if asked is not None and not is_overloaded:
+            if pending is not None and not is_overloaded:
                 response = msgspec.json.decode(message.body)
-                self.answers[asked] = response
-                _, question = asked
-                self._world.mark(f"asked about {question.split()[0]}")
+                self.answers[pending] = response
+                _, query = pending
+                self._world.mark(f"asked about {query.split()[0]}")
 
 
 def inspector_of(world: World) -> Inspector:

@@ -199,7 +199,7 @@ class AdminChecks(AdminEndpoint):
     def judge(self) -> None:
         """Check that every request got a response."""
         for what, _ in self._open.values():
-            self._accuse(f"did not respond to {what}")
+            self._report_violation(f"did not respond to {what}")
 
     def judge_door(self, access: Access) -> None:
         """Check authorization directly: simulated connections are unauthenticated (A1, A2)."""
@@ -208,19 +208,23 @@ class AdminChecks(AdminEndpoint):
             access.holder(placeholder_key(self._founder)),
         )
         if admin is None or node is None or access.holder(placeholder_key("new")) is not None:
-            self._accuse("maps access keys to the wrong holders")
+            self._report_violation("maps access keys to the wrong holders")
             return
         for request, of_admin, of_node in REQUESTS:
             if (admin.missing_role(request), node.missing_role(request)) != (of_admin, of_node):
-                self._accuse(f"makes the wrong authorization decision for {request}")
-        speak = [
+                self._report_violation(f"makes the wrong authorization decision for {request}")
+        authorized = [
             access.speaks_for(placeholder_key(self._founder), x)
             for x in (self._founder, ADMIN_NAME)
         ]
-        if speak != [True, False] or access.is_node(placeholder_key(ADMIN_NAME)) or node.is_client:
-            self._accuse("accepts a non-node access key as a node's")
+        if (
+            authorized != [True, False]
+            or access.is_node(placeholder_key(ADMIN_NAME))
+            or node.is_client
+        ):
+            self._report_violation("accepts a non-node access key as a node's")
 
-    def _accuse(self, what: str) -> None:
+    def _report_violation(self, what: str) -> None:
         self._world.oracle.accuse("I10", b"", f"at rest {self.node} {what}")
 
     def receive(self, now_ms: int, frame: Frame) -> None:
@@ -232,7 +236,7 @@ class AdminChecks(AdminEndpoint):
                 else int(isinstance(message, m.StatusIs))
             )
             if done != expected:
-                self._accuse(f"{'refused' if expected else 'did'} {what}: {message!r}")
+                self._report_violation(f"{'refused' if expected else 'did'} {what}: {message!r}")
         # Messages in one frame may arrive in any order, and these depend on each other.
         batch, ok = ((), 0) if self._open else next(self._batches, ((), 0))
         if batch:

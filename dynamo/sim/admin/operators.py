@@ -49,8 +49,8 @@ UNBLOCK_ROUNDS, UNBLOCK_MS = 6, 2_000
 RETRY_MS = 150
 GIVE_UP_MS = 8_000
 DOWN_MS = 300  # until a machine is replaced
-EXPELLED_MS = 7_000  # until an isolated node is reachable again
-CUT_MS = 1_500
+ISOLATION_MS = 7_000  # until an isolated node is reachable again
+NETWORK_PARTITION_MS = 1_500
 # Delays after a change starts at which operators check its progress.
 PROGRESS_CHECKS_MS = (50, 150, 500, 1_500)
 PROGRESS_VIEWS = ("members", "tasks", "table", "transfers")
@@ -83,7 +83,7 @@ class Operator:
         self._world = world
         self._step = step
         self._until_ms = world.now_ms + GIVE_UP_MS
-        self._turn = step.via
+        self._contact_index = step.via
         self._req = 0
         self._outgoing: list[tuple[str, list[Message]]] = []
         self._todo: list[tuple[str, dict[str, Any]]] = []
@@ -136,15 +136,15 @@ class Operator:
             self._due_ms = NEVER_MS
             return
         self._todo = self._script()
-        self._turn += 1
+        self._contact_index += 1
         self._send(now_ms)
 
     def _send(self, now_ms: int) -> None:
         verb, body = self._todo[0]
-        awake = [name for name in self._world.running if self._world.census.inside(name)]
+        running = [name for name in self._world.running if self._world.census.inside(name)]
         self._req += 1
         message = m.Change(self._req, TIMEOUT_MS, verb, msgspec.json.encode(body))
-        self._outgoing.append((awake[self._turn % len(awake)], [message]))
+        self._outgoing.append((running[self._contact_index % len(running)], [message]))
         self._due_ms = now_ms + TIMEOUT_MS
         self._world.attend(self)
 
@@ -212,16 +212,16 @@ class StepRunner:
         self._handlers: dict[str, Callable[[Step], bool]] = {
             "join": self._join,
             "leave": self._others_remain,
-            "remove": self._lose,
+            "remove": self._lose_host,
             "replace": self._replace,
-            "relieve": self._relieve,
+            "relieve": self._replace_running,
             "reweight": self._others_remain,
             "abort": self._has_task,
-            "rehouse": self._rehouse,
+            "rehouse": self._change_address,
             "expel": self._isolate,
             "replicas": self._join,
             "scatter-width": self._others_remain,
-            "cut": self._cut,
+            "cut": self._partition_network,
             "destroy": self._destroy,
             "wipe": self._wipe,
             "rebuild": self._wipe,
@@ -247,8 +247,8 @@ class StepRunner:
         if step.verb in ("remove", "replace", "expel", "destroy", "expel-site"):
             wait_ms = 2 * config.suspicion_ms + 3 * config.probe_ms
         if step.verb in ("remove", "replace", "expel"):
-            copies = self._limits.copies(self._world.network.site_of(step.names[0]))
-            step = step._replace(force=step.force or needs_force(config, copies))
+            replica_count = self._limits.copies(self._world.network.site_of(step.names[0]))
+            step = step._replace(force=step.force or needs_force(config, replica_count))
         self._world.at(self._world.now_ms + wait_ms, self._begin, step)
 
     def _begin(self, step: Step) -> None:
@@ -274,8 +274,8 @@ class StepRunner:
         # A commit may have reached only nodes that were then removed.
         members = [name for name in world.running if world.census.status(name) != REMOVED]
         world.census.reload_statuses(world.hosts[name].disk for name in members)
-        self._force_out()
-        self._force_out()  # a removal that was still being committed may need force too
+        self._force_remove()
+        self._force_remove()  # a removal that was still being committed may need force too
         if self._world.network.sites:
             self._unblock_sites()
 
@@ -296,14 +296,14 @@ class StepRunner:
             for site in dict.fromkeys(map(world.network.site_of, census.owners)):
                 if not world.network.in_site(site, members):
                     self._run(Step(world.now_ms, "replicas", (), weight=0, site=site))
-            self._force_out()
+            self._force_remove()
 
     def _run(self, step: Step) -> None:
         self._begin(step)
         self._await_operators()
         self._world.run_until(self._world.now_ms + UNBLOCK_MS)  # until all nodes have heard
 
-    def _force_out(self) -> None:
+    def _force_remove(self) -> None:
         world = self._world
         for site in dict.fromkeys(map(world.network.site_of, world.census.owners)):
             if not world.network.in_site(site, world.running):
@@ -318,7 +318,7 @@ class StepRunner:
         while any(operator.busy for operator in self.operators):
             self._world.run_until(self._world.now_ms + 100)
 
-    def _blocks_ring(self, name: str, forsaken: bool) -> bool:
+    def _blocks_ring(self, name: str, is_destroyed: bool) -> bool:
         """Whether a node blocks the ring: it is lost but not removed, or removed but still needed.
 
         That includes a node whose join was aborted, because tombstone purges wait for it.
@@ -328,7 +328,7 @@ class StepRunner:
             return False
         if desired.status == REMOVED:
             return self._is_needed(name)
-        return forsaken and desired.status != LEFT
+        return is_destroyed and desired.status != LEFT
 
     def _is_needed(self, name: str) -> bool:
         """Whether a removed node's partition has too few other replicas to move.
@@ -347,11 +347,13 @@ class StepRunner:
                 return True
         return False
 
-    def _has_too_few(self, partition: int, owners: Sequence[str]) -> bool:
+    def _has_too_few(self, partition: int, replicas: Sequence[str]) -> bool:
         census, config, hosts = self._world.census, self._world.config, self._world.hosts
-        left = [x for x in owners if census.status(x) != REMOVED and is_synced(hosts[x], partition)]
-        voters = [x for x in owners if not census.forced(x)]
-        sizes = move_quorum_size(config, len(owners)), sync_quorum_size(config, len(owners))
+        left = [
+            x for x in replicas if census.status(x) != REMOVED and is_synced(hosts[x], partition)
+        ]
+        voters = [x for x in replicas if not census.forced(x)]
+        sizes = move_quorum_size(config, len(replicas)), sync_quorum_size(config, len(replicas))
         return len(left) < min(len(voters), max(sizes))
 
     def _add(self, names: tuple[str, ...], site: str) -> bool:
@@ -372,7 +374,7 @@ class StepRunner:
         members = self._world.network.in_site(step.site, self._members())
         return all(name in members for name in step.names) and len(members) > len(step.names)
 
-    def _lose(self, step: Step) -> bool:
+    def _lose_host(self, step: Step) -> bool:
         """Lose the machine permanently, if the durability guarantee allows it."""
         name = step.names[0]
         if (
@@ -390,10 +392,10 @@ class StepRunner:
         if not self._others_remain(step) or not all(map(self._limits.may_lose, step.names)):
             return False
         self._limits.isolated.update(step.names)
-        self._cut(step, EXPELLED_MS)
+        self._partition_network(step, ISOLATION_MS)
         return True
 
-    def _cut(self, step: Step, for_ms: int = CUT_MS) -> bool:
+    def _partition_network(self, step: Step, for_ms: int = NETWORK_PARTITION_MS) -> bool:
         world = self._world
         links = across((step.names, [name for name in world.hosts if name not in step.names]))
         world.network.cut(links, False)
@@ -419,7 +421,7 @@ class StepRunner:
                 world.at(world.now_ms + DOWN_MS, world.start, name)
             if step.verb == "rebuild":
                 world.mark("site rebuilt while cut off")
-                self._cut(step._replace(names=names))
+                self._partition_network(step._replace(names=names))
         return False
 
     def _isolate_site(self, step: Step) -> bool:
@@ -430,13 +432,13 @@ class StepRunner:
         names = tuple(world.network.in_site(step.site, world.hosts))
         world.oracle.isolated_sites.add(step.site)
         self._limits.isolated.update(names)
-        self._cut(step._replace(names=names), EXPELLED_MS)
+        self._partition_network(step._replace(names=names), ISOLATION_MS)
         for number in range(1, step.weight):
-            world.at(world.now_ms + EXPELLED_MS * number // step.weight, self._restart, names)
+            world.at(world.now_ms + ISOLATION_MS * number // step.weight, self._restart, names)
         if step.weight > 1:  # its clients would overwrite the values that must not return
             links = across((names, list(world.clients)))
             world.network.cut(links, False)
-            world.at(world.now_ms + EXPELLED_MS, self._reconnect, links)
+            world.at(world.now_ms + ISOLATION_MS, self._reconnect, links)
         return True
 
     def _restart(self, names: tuple[str, ...]) -> None:
@@ -450,7 +452,7 @@ class StepRunner:
             self._world.note_change()
             self._world.post(self._world.network.mend(self._world.now_ms, links, False))
 
-    def _rehouse(self, step: Step) -> bool:
+    def _change_address(self, step: Step) -> bool:
         """Replace the machine without any request. The ring must discover the new address."""
         name, world = step.names[0], self._world
         if self._others_remain(step) and self._limits.may_lose(name):
@@ -461,9 +463,9 @@ class StepRunner:
         return False
 
     def _replace(self, step: Step) -> bool:
-        return self._lose(step) and self._add(step.names[1:], step.site)
+        return self._lose_host(step) and self._add(step.names[1:], step.site)
 
-    def _relieve(self, step: Step) -> bool:
+    def _replace_running(self, step: Step) -> bool:
         # A node that is reported as down is removed instead, which abandons an only replica.
         if any(x.current == step.names[:1] for x in self._world.census.table.ownerships):
             return False

@@ -12,7 +12,7 @@ from dynamo.core.coordinator.writes import Writes
 from dynamo.sim.bugs.available import isolated
 from dynamo.sim.bugs.deletes import removed_node_believed
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
-from dynamo.sim.bugs.sites import CROWDED_SITES, FIRST_SITE_REBUILT, READ_INVARIANTS, SITE_RETURNS
+from dynamo.sim.bugs.sites import CONTENDED_SITES, FIRST_SITE_REBUILT, READ_INVARIANTS, SITE_RETURNS
 
 bug = BugRegistry("swarm")
 
@@ -23,7 +23,7 @@ def modify_degrades_with_a_discarding_merge(patcher: Patcher) -> None:
     patcher.set(merge, "discards_siblings", lambda merge: merge is newest)
 
 
-@bug("C6: a put is acknowledged only when its own options are met", "I12", trigger=CROWDED_SITES)
+@bug("C6: a put is acknowledged only when its own options are met", "I12", trigger=CONTENDED_SITES)
 def overwritten_put_ignores_its_options(patcher: Patcher) -> None:
     """A put with `sites=2` shares the outcome of the local put that overwrites it."""
 

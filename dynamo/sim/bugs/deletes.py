@@ -59,7 +59,7 @@ def removed_node_returns(scenario: Draw) -> Draw:
 
 
 def clients_with(scenario: Draw, **how: Any) -> tuple[ClientProfile | None, ...]:
-    """Change the profile of every client except the loner."""
+    """Change the profile of every client except the sole writer (`loner`)."""
     return tuple(x if x is None or x.loner else replace(x, **how) for x in scenario.habits)
 
 
@@ -150,12 +150,12 @@ def collected_while_a_hint_lives(patcher: Patcher) -> None:
     """Tombstone collection ignores hints on other nodes, whose delivery may be delayed."""
     send = HintDelivery._send
 
-    def now_and_then(self: HintDelivery, hint_target: str, index: HintIndex, now_ms: int) -> None:
+    def deliver_rarely(self: HintDelivery, hint_target: str, index: HintIndex, now_ms: int) -> None:
         self._hints.has_work = self._replica.turn.awake = True
         if now_ms % 4_000 < 400:
             send(self, hint_target, index, now_ms)
 
-    patcher.set(HintDelivery, "_send", now_and_then)
+    patcher.set(HintDelivery, "_send", deliver_rarely)
     _hide_hints_from_collection(patcher)
 
 

@@ -96,7 +96,7 @@ def removed_node_admitted_again(patcher: Patcher) -> None:
     """A removed node refutes its removal with a higher version."""
     real = Gossip._round
 
-    def speak(self: Gossip, now_ms: int) -> None:
+    def send_gossip(self: Gossip, now_ms: int) -> None:
         cluster = self._cluster
         desired = cluster.desired_statuses.get(cluster.name)
         if desired is not None and desired.status >= LEFT:
@@ -104,7 +104,7 @@ def removed_node_admitted_again(patcher: Patcher) -> None:
             cluster._update_members()
         real(self, now_ms)
 
-    patcher.set(Gossip, "_round", speak)
+    patcher.set(Gossip, "_round", send_gossip)
 
 
 # --- Authorization --------------------------------------------------------------------------------

@@ -54,8 +54,8 @@ def only_what_is_held_is_known(patcher: Patcher) -> None:
         base = crdt.decode(packed.encode(self._base))
         for actor, n, _ in _dots(base.kind, base.store):
             held[actor] = max(held.get(actor, 0), n)
-        forgetful = CrdtState(base.kind, held, base.removed, base.store)
-        self._base = packed.decode(crdt.encode(forgetful))
+        held_only = CrdtState(base.kind, held, base.removed, base.store)
+        self._base = packed.decode(crdt.encode(held_only))
         return covered
 
     patcher.set(CrdtUpdate, "prepare", over)

@@ -64,13 +64,13 @@ def no_joint_quorum(patcher: Patcher) -> None:
     """While a partition moves, puts go only to the replicas that serve reads."""
     real = PutOperation.target_replicas
 
-    def aim(self: PutOperation, routing: Routing) -> None:
+    def target_replicas(self: PutOperation, routing: Routing) -> None:
         real(self, routing)
         lists = self.quorum.replica_sets
         self.quorum = WriteQuorum(each for each in lists if each[0] == self.ownership.readers)
         self.owners = self.ownership.readers
 
-    patcher.set(PutOperation, "target_replicas", aim)
+    patcher.set(PutOperation, "target_replicas", target_replicas)
 
 
 # --- Phase changes --------------------------------------------------------------------------------
@@ -112,10 +112,10 @@ def superseded_without_a_quorum_of_promises(patcher: Patcher) -> None:
         lambda self, quorum: bool(self.promises) or (self.voting and real(self, quorum)),
     )
     patcher.set(PaxosAttempt, "decide", lambda self: False)
-    patcher.set(PaxosAttempt, "result", lambda self: _follower(self))
+    patcher.set(PaxosAttempt, "result", lambda self: _next_ownership(self))
 
 
-def _follower(attempt: PaxosAttempt) -> Ownership:
+def _next_ownership(attempt: PaxosAttempt) -> Ownership:
     if attempt.voting and not attempt.abort:
         return ring.advanced(attempt.base)
     return attempt.target
@@ -162,7 +162,7 @@ def target_derived_again(patcher: Patcher) -> None:
             return real(self, partition)
         now = [ownership.current for ownership in self._table.ownerships]
         planned = planner.plan(now, cluster.target_members(), self._config.n)
-        cluster.goals = [Goal(1, 0, tuple(owners)) for owners in planned]
+        cluster.goals = [Goal(1, 0, tuple(replicas)) for replicas in planned]
         try:
             return real(self, partition)
         finally:

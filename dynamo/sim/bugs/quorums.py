@@ -102,7 +102,7 @@ def acknowledged_by_the_coordinator_alone(patcher: Patcher) -> None:
 @bug("C3", "I12", trigger=CRASHES)
 def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
     """A fallback node counts towards a put that requires primary replicas."""
-    real, aim = PutOperation.count_ack, PutOperation.target_replicas
+    real, real_targets = PutOperation.count_ack, PutOperation.target_replicas
 
     def count(self: PutOperation, node: str, hint_target: str) -> None:
         options = self.options
@@ -110,12 +110,12 @@ def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
         real(self, node, hint_target)
         self.options = options
 
-    def aim_for_anybody(self: PutOperation, routing: Routing) -> None:
-        aim(self, routing)
+    def target_any_node(self: PutOperation, routing: Routing) -> None:
+        real_targets(self, routing)
         self.quorum = WriteQuorum((names, w, 0) for names, w, _ in self.quorum.replica_sets)
 
     patcher.set(PutOperation, "count_ack", count)
-    patcher.set(PutOperation, "target_replicas", aim_for_anybody)
+    patcher.set(PutOperation, "target_replicas", target_any_node)
 
 
 @bug(
@@ -255,8 +255,10 @@ def superseded_hidden_and_nothing_shown(patcher: Patcher) -> None:
 
     def answer(self: Reads, op: GetOperation) -> None:
         op.repairing = False
-        wall_ms, dead = self._turn.wall_ms, self._replica.superseded_ids
-        shown = [value for value in dvv.live(op.result, wall_ms) if value[dvv.PUT_ID] not in dead]
+        wall_ms, superseded = self._turn.wall_ms, self._replica.superseded_ids
+        shown = [
+            value for value in dvv.live(op.result, wall_ms) if value[dvv.PUT_ID] not in superseded
+        ]
         values = [[stamp_ms, payload] for _, _, stamp_ms, _, payload in shown]
         context = self._visibility.seal_context(op.key, op.result)
         self.replies.succeed(op, m.GetOk(op.client_req, context, values, op.acked[:]))

@@ -36,7 +36,7 @@ LAGGING = scenario_with(
     wandering=True,
     forced=UNDER_REPLICATED,
 )
-OUTLIVING = scenario_with(weights={"outlive": 1}, wall_spread_ms=10, timeout_ms=900, lanes=4)
+STALLED_REWRITES = scenario_with(weights={"outlive": 1}, wall_spread_ms=10, timeout_ms=900, lanes=4)
 FANNING_OUT = scenario_with(weights={"fan_out": 1}, clients=2, load_ms=500)
 
 
@@ -98,20 +98,20 @@ def equal_value_taken_for_own_put(patcher: Patcher) -> None:
     patcher.set(SharedContexts, "are_own", are_own)
 
 
-@bug("0.9.0: a value outlived its TTL", "I20", "I36", trigger=OUTLIVING)
+@bug("0.9.0: a value outlived its TTL", "I20", "I36", trigger=STALLED_REWRITES)
 def rewrite_restarts_an_expired_ttl(patcher: Patcher) -> None:
     """A value that expires during `modify`, `resolve` or a merging get has its whole TTL again."""
     patcher.set(Visibility, "expiry_origin", lambda self, key, visible: 0)
     patcher.set(expiry, "_last_expired", lambda values, now_ms: [])
 
 
-@bug("0.9.0: an expired value returned", "I36", trigger=OUTLIVING)
+@bug("0.9.0: an expired value returned", "I36", trigger=STALLED_REWRITES)
 def touch_revives_an_expired_value(patcher: Patcher) -> None:
     """A `touch` succeeds although the value has expired since its read."""
     patcher.set(writes, "revives_expired_value", lambda request, clock, context, visible: False)
 
 
-@bug("must_exist never recreates a key", "I36", trigger=OUTLIVING)
+@bug("must_exist never recreates a key", "I36", trigger=STALLED_REWRITES)
 def must_exist_ignored_by_the_node(patcher: Patcher) -> None:
     """A put with IF_EXISTS is stored although the value has expired since its read."""
     patcher.set(writes.Writes, "_replaces_live_value", lambda self, op, clock: True)

@@ -40,8 +40,8 @@ def with_sites(sizes: tuple[int, ...], *kinds: str, **changes: Any) -> Trigger:
         levels = strict(scenario.config, scenario.config.n)
         clients = [replace(x, levels=levels, sloppy=False) for x in scenario.habits if x]
         places = (SITES[0], SITES[0], SITES[1])
-        habits = tuple(replace(x, site=site) for x, site in zip(clients, places, strict=False))
-        return replace(scenario, habits=habits)
+        profiles = tuple(replace(x, site=site) for x, site in zip(clients, places, strict=False))
+        return replace(scenario, habits=profiles)
 
     return trigger
 
@@ -108,11 +108,11 @@ SITE_RETURNS = with_sites(
     steps=(Step(800, "expel-site", (), weight=20, site="eu"),),
 )
 FIRST_SITE_REBUILT = with_sites((3, 3), load_ms=2_500, steps=(Step(900, "rebuild", (), site="eu"),))
-CROWDED_SITES = with_sites((3, 3), load_ms=500, spanning=0.5, weights={"crowd": 1})
+CONTENDED_SITES = with_sites((3, 3), load_ms=500, spanning=0.5, weights={"crowd": 1})
 SPANNING = with_sites((3, 3), load_ms=500, spanning=0.5)
 
 
-def _as_one(site_map: SiteMap) -> SiteMap:
+def _as_single_site(site_map: SiteMap) -> SiteMap:
     """Return the same nodes in a single site."""
     return SiteMap(site_map.first, (site_map.first,), {}, site_map.force_removed)
 
@@ -123,7 +123,7 @@ def votes_counted_over_all_sites(patcher: Patcher) -> None:
     real = sites.vote_quorum
 
     def vote_quorum(config: Config, sites: SiteMap, current: Names) -> SiteQuorum:
-        return real(config, _as_one(sites), current)
+        return real(config, _as_single_site(sites), current)
 
     patcher.set(sites, "vote_quorum", vote_quorum)
 
@@ -136,12 +136,12 @@ def move_without_the_changing_site(patcher: Patcher) -> None:
     def confirm_quorum(
         config: Config, sites: SiteMap, current: Names, next_owners: Names
     ) -> SiteQuorum:
-        return confirm(config, _as_one(sites), current, next_owners)
+        return confirm(config, _as_single_site(sites), current, next_owners)
 
     def copy_quorums(
         config: Config, sites: SiteMap, current: Names, next_owners: Names, me: str
     ) -> list[SiteQuorum]:
-        return copy(config, _as_one(sites), current, next_owners, me)
+        return copy(config, _as_single_site(sites), current, next_owners, me)
 
     patcher.set(sites, "confirm_quorum", confirm_quorum)
     patcher.set(sites, "copy_quorums", copy_quorums)
@@ -155,7 +155,7 @@ def resync_from_any_replicas(patcher: Patcher) -> None:
     def has_resynced(
         config: Config, sites: SiteMap, owners: Names, me: str, compared: Mapping[str, bool]
     ) -> bool:
-        return real(config, _as_one(sites), owners, me, compared)
+        return real(config, _as_single_site(sites), owners, me, compared)
 
     patcher.set(sites, "has_resynced", has_resynced)
 

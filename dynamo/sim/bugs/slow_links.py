@@ -15,17 +15,17 @@ from dynamo.sim.runs.scenario import Draw
 bug = BugRegistry("wan")
 
 
-def _distant(scenario: Draw) -> Draw:
+def _wan_scenario(scenario: Draw) -> Draw:
     return wan(scenario.seed)
 
 
-@bug("I9: a slow link is not a failure", "I9", trigger=_distant)
+@bug("I9: a slow link is not a failure", "I9", trigger=_wan_scenario)
 def replica_timeout_ignores_round_trip(patcher: Patcher) -> None:
     """A put stores hints for distant replicas before they can respond."""
     patcher.set(Fanout, "_due_ms", lambda self, op, name: 0)
 
 
-@bug("I9: a slow link is not a failure", "I9", trigger=_distant)
+@bug("I9: a slow link is not a failure", "I9", trigger=_wan_scenario)
 def forwarding_ignores_round_trip(patcher: Patcher) -> None:
     """A request is forwarded again before a distant replica can respond."""
     patcher.set(
@@ -35,7 +35,7 @@ def forwarding_ignores_round_trip(patcher: Patcher) -> None:
     )
 
 
-@bug("H1: later puts replicate themselves", "I9", trigger=_distant)
+@bug("H1: later puts replicate themselves", "I9", trigger=_wan_scenario)
 def hot_key_keeps_its_hint(patcher: Patcher) -> None:
     """A hint that refers to the local row is kept if that row changed during delivery."""
     real = HintDelivery._end
@@ -47,7 +47,7 @@ def hot_key_keeps_its_hint(patcher: Patcher) -> None:
     patcher.set(HintDelivery, "_end", end)
 
 
-@bug("H1", "I9", trigger=_distant)
+@bug("H1", "I9", trigger=_wan_scenario)
 def identical_hint_taken_as_unchanged(patcher: Patcher) -> None:
     """A hint that refers to the local row is deleted although a later put wrote it again."""
     real = Hints.add_own

@@ -94,9 +94,9 @@ def scenario_with(
     client = replace(CLIENT, **{name: x for name, x in changes.items() if name in CLIENT_FIELDS})
     others = {name: x for name, x in changes.items() if name not in CONFIG_FIELDS | CLIENT_FIELDS}
     nodes = others.pop("nodes", NODES)
-    copies = min(config.n, nodes)
+    replica_count = min(config.n, nodes)
     if strictly:
-        client = replace(client, levels=_overlapping(config, copies))
+        client = replace(client, levels=_overlapping(config, replica_count))
     many = [
         replace(
             client,
@@ -106,13 +106,13 @@ def scenario_with(
         )
         for i in range(clients)
     ]
-    loner = ClientProfile(
+    sole_writer = ClientProfile(
         weights={"read": 1, "modify": 5},
         think_ms=10,
         timeout_ms=500,
         sloppy=False,
         loner=True,
-        levels=strict(config, copies),
+        levels=strict(config, replica_count),
     )
     usual: dict[str, Any] = {
         "load_ms": 1_500, "every_ms": 100, "longest_ms": 300, "steps": (),
@@ -126,7 +126,7 @@ def scenario_with(
             scenario,
             nodes=nodes,
             config=config,
-            habits=(*many, loner),
+            habits=(*many, sole_writer),
             kinds=kinds,
             **{**usual, **others},
         )
@@ -144,10 +144,10 @@ def _after_restart(scenario: Draw) -> Draw:
     return replace(scenario, faults=(Fault(SETTLED_MS, "blackout", "n1", 1), *faults_of(scenario)))
 
 
-def _overlapping(config: Config, copies: int) -> Levels:
+def _overlapping(config: Config, replica_count: int) -> Levels:
     """Return the smallest read quorum that overlaps with W."""
-    w = max(config.w, quorum(copies))
-    return Levels(r=copies - w + 1, w=w, pr=copies - w + 1, pw=w)
+    w = max(config.w, quorum(replica_count))
+    return Levels(r=replica_count - w + 1, w=w, pr=replica_count - w + 1, pw=w)
 
 
 def _reweight_steps(scenario: Draw, every_ms: int) -> tuple[Step, ...]:

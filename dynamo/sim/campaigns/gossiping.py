@@ -75,25 +75,25 @@ def member(number: int) -> Member:
     return Member(f"n{number}", f"10.0.{number >> 8}.{number & 255}", 7000, 7001)
 
 
-def _twin(cluster: ClusterState, me: Member) -> ClusterState:
+def _copy_cluster(cluster: ClusterState, me: Member) -> ClusterState:
     """Return an identical cluster state for another node."""
-    twin = copy.copy(cluster)
+    duplicate = copy.copy(cluster)
     for name, value in vars(cluster).items():
         if type(value) in (dict, list):
-            setattr(twin, name, value.copy())
-    twin.me, twin.name = me, me.name
-    twin.stats, twin.events = Counter(), []
-    pairs = [(value, getattr(twin, name)) for name, value in vars(cluster).items()]
-    twin._named = {
+            setattr(duplicate, name, value.copy())
+    duplicate.me, duplicate.name = me, me.name
+    duplicate.stats, duplicate.events = Counter(), []
+    pairs = [(value, getattr(duplicate, name)) for name, value in vars(cluster).items()]
+    duplicate._named = {
         kind: next(copy for original, copy in pairs if original is held)
         for kind, held in cluster._named.items()
     }
-    table = twin.table = copy.copy(cluster.table)
+    table = duplicate.table = copy.copy(cluster.table)
     for name, value in vars(cluster.table).items():
         if type(value) is list:
             setattr(table, name, value.copy())
     table._walks = {}
-    return twin
+    return duplicate
 
 
 class GossipNode:
@@ -110,7 +110,7 @@ class GossipNode:
         self.gossip = Gossip(context, seeds)
         self.timer_ms = -1
 
-    def hear(self, sender: str, message: m.Message, now_ms: int) -> None:
+    def receive(self, sender: str, message: m.Message, now_ms: int) -> None:
         gossip = self.gossip
         gossip.now_ms = now_ms
         handlers: dict[Any, Any] = {m.Gossip: gossip.on_gossip, m.Buckets: gossip.on_buckets}
@@ -133,10 +133,10 @@ class GossipCluster:
         founders = [member(number) for number in range(nodes)]
         first = self._founded(founders)
         for founder in founders:
-            self._add(founder, _twin(first, founder), [])
+            self._add(founder, _copy_cluster(first, founder), [])
         for node in self.nodes.values():  # stagger their rounds
             node.gossip._due_ms = self._rng.randrange(self.config.gossip_ms)
-            self._attend(node)
+            self._schedule_timer(node)
 
     def _new_state(self, me: Member, founders: list[Member]) -> ClusterState:
         context = NodeContext(self.config, me.name, cast(Store, _NullStore()), self._rng)
@@ -162,33 +162,33 @@ class GossipCluster:
         """Add a node that knows only the address of one seed."""
         cluster = self._new_state(me, [])
         node = self._add(me, cluster, [f"{seed.host}:{seed.peer_port}"])
-        self._attend(node)
+        self._schedule_timer(node)
         return node
 
-    def commit(self, name: str, newcomer: str) -> None:
+    def commit(self, name: str, joiner: str) -> None:
         """Write the items of a committed join: a desired status, a task, and some goals."""
         node = self.nodes[name]
         cluster = node.cluster
-        cluster.change("w/" + newcomer, DesiredStatus(2, IN, 1, 0))
-        cluster.change("t/2", Task(RUNNING, 1, (("join", newcomer),), ((newcomer, 0, 1),)))
+        cluster.change("w/" + joiner, DesiredStatus(2, IN, 1, 0))
+        cluster.change("t/2", Task(RUNNING, 1, (("join", joiner),), ((joiner, 0, 1),)))
         for partition in range(3):
-            owners = (newcomer, *cluster.table.owners(partition)[1:])
-            cluster.change(f"g/{partition}", Goal(2, tie_of(owners, ()), owners))
-        self._attend(node)
+            replicas = (joiner, *cluster.table.owners(partition)[1:])
+            cluster.change(f"g/{partition}", Goal(2, tie_of(replicas, ()), replicas))
+        self._schedule_timer(node)
 
-    def move(self, partition: int, rng: random.Random, knowing: int) -> None:
+    def move(self, partition: int, rng: random.Random, notified_count: int) -> None:
         """Advance a partition's move by one phase, and notify some nodes."""
-        names = rng.sample(sorted(self.nodes), knowing)
+        names = rng.sample(sorted(self.nodes), notified_count)
         held = max(self.nodes[name].cluster.table.ownerships[partition] for name in names)
         if held.phase in (COPYING, SWITCHED):
             after = advanced(held)
         else:
             outside = [name for name in sorted(self.nodes) if name not in held.current]
-            coming = (rng.choice(outside), *held.current[1:])
-            after = proposal(held.round + 1, COPYING, held.current, coming)
+            incoming = (rng.choice(outside), *held.current[1:])
+            after = proposal(held.round + 1, COPYING, held.current, incoming)
         for name in names:
             self.nodes[name].cluster.adopt(partition, after)
-            self._attend(self.nodes[name])
+            self._schedule_timer(self.nodes[name])
 
     def same(self) -> bool:
         """Whether all nodes have the same cluster state."""
@@ -210,12 +210,12 @@ class GossipCluster:
             if frame is not None:
                 sender, messages = frame
                 for message in messages:
-                    node.hear(sender, message, self.now_ms)
+                    node.receive(sender, message, self.now_ms)
             elif node.timer_ms != self.now_ms:
                 continue
             node.gossip.run(self.now_ms)
             self._send(node)
-            self._attend(node)
+            self._schedule_timer(node)
         self.now_ms = until_ms
 
     def run_until_same(self) -> float:
@@ -226,7 +226,7 @@ class GossipCluster:
             self.run(round_ms // 4)
         return (self.now_ms - began_ms) / round_ms
 
-    def _attend(self, node: GossipNode) -> None:
+    def _schedule_timer(self, node: GossipNode) -> None:
         due_ms = max(node.gossip.next_due_ms(), self.now_ms + 1)
         if not self.now_ms < node.timer_ms <= due_ms:
             node.timer_ms = due_ms
@@ -262,11 +262,11 @@ def measure(nodes: int, seed: int = 1, loss: float = 0.05, idle_rounds: int = 5)
     cluster.run(idle_rounds * round_ms)
     per_node_s = nodes * idle_rounds * round_ms / 1000
     idle_bytes, idle_frames = cluster.bytes_sent / per_node_s, cluster.frames / per_node_s
-    newcomer = member(nodes)
-    cluster.join(newcomer, member(0))
+    joiner = member(nodes)
+    cluster.join(joiner, member(0))
     cluster.run_until_same()
     cluster.bytes_sent = cluster.frames = 0
-    cluster.commit("n1", newcomer.name)
+    cluster.commit("n1", joiner.name)
     rounds = cluster.run_until_same()
     spent, took_s = cluster.bytes_sent / (nodes + 1), rounds * round_ms / 1000
     return GossipCost(
@@ -281,10 +281,10 @@ def measure(nodes: int, seed: int = 1, loss: float = 0.05, idle_rounds: int = 5)
     )
 
 
-def burst(nodes: int = 8, changes: int = 500, seed: int = 1, knowing: int = 4) -> GossipCost:
+def burst(nodes: int = 8, changes: int = 500, seed: int = 1, notified_count: int = 4) -> GossipCost:
     """Measure gossip when many ownership records change within a second, as in rebalancing.
 
-    `knowing` nodes learn of each change immediately, from the nodes that move the partition.
+    `notified_count` nodes learn of each change immediately, from the nodes that move the partition.
     `rounds` counts from the last change. Bytes cover that second and the time after it.
     """
     cluster = GossipCluster(nodes, seed, partitions=512)
@@ -295,7 +295,7 @@ def burst(nodes: int = 8, changes: int = 500, seed: int = 1, knowing: int = 4) -
     idle_bytes, idle_frames = cluster.bytes_sent / idle_s, cluster.frames / idle_s
     cluster.bytes_sent = cluster.frames = 0
     for number in range(changes):
-        cluster.move(rng.randrange(512), rng, knowing)
+        cluster.move(rng.randrange(512), rng, notified_count)
         cluster.run((number + 1) * 1000 // changes - number * 1000 // changes)
     second, frames = cluster.bytes_sent / nodes, cluster.frames / nodes
     rounds = cluster.run_until_same()

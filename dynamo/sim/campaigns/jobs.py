@@ -71,5 +71,5 @@ class Outcome:
     @property
     def reason(self) -> str:
         """A one-line description of the failure."""
-        means = FAILURE_REASONS.get(self.failure, "clean")
-        return f"{means}: {', '.join(self.numbers)}" if self.failure == BROKEN else means
+        reason = FAILURE_REASONS.get(self.failure, "clean")
+        return f"{reason}: {', '.join(self.numbers)}" if self.failure == BROKEN else reason

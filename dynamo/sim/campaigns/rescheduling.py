@@ -45,12 +45,12 @@ class PodScheduler:
     """Runs nodes whose seed name resolves to the addresses of all running nodes."""
 
     def __init__(
-        self, seed: int, founders: Iterable[str], weather: NetworkConditions = CALM
+        self, seed: int, founders: Iterable[str], conditions: NetworkConditions = CALM
     ) -> None:
         self.now_ms = 0
         self.founders = tuple(founders)
         self.rng = random.Random(f"{seed}/rescheduling")
-        self.network = Network(self.rng, weather)
+        self.network = Network(self.rng, conditions)
         self.disks: dict[str, Disk] = {}
         self.nodes: dict[str, Node] = {}
         self.rings: dict[tuple[int, ...], str] = {}  # every ring id so far -> its first holder
@@ -91,9 +91,9 @@ class PodScheduler:
 
     def heal(self) -> None:
         """End all network partitions."""
-        weather = self.network.weather
+        conditions = self.network.weather
         self._post(self.network.heal(self.now_ms))
-        self.network.weather = weather
+        self.network.weather = conditions
 
     def request(self, pod: str, request: m.Request) -> m.Message | None:
         """Send a client request, and run until its response or its timeout."""
@@ -153,8 +153,8 @@ class PodScheduler:
             if messages and self._is_other_ring(host.name, ring):
                 self.violations[f"G6: {host.name} accepted a frame of another ring"] = None
             if messages and not claims:
-                ghost = host.is_ghost(sender, boot, self.now_ms, CONFIG.suspicion_ms)
-                messages = [x for x in messages if not ghost or type(x) in m.FROM_GHOST]
+                is_stale_boot = host.is_ghost(sender, boot, self.now_ms, CONFIG.suspicion_ms)
+                messages = [x for x in messages if not is_stale_boot or type(x) in m.FROM_GHOST]
             inbox += [(sender, message, sent_ms) for message in messages]
         return inbox
 
@@ -199,10 +199,10 @@ def run(seed: int) -> list[str]:
     count = rng.choice((1, 2, 3, 3, 3, 5))
     pods = [f"dynamo-{number}" for number in range(count + rng.randrange(4))]
     loss = rng.choice((0.0, 0.0, 0.05))
-    weather = NetworkConditions(
+    conditions = NetworkConditions(
         jitter_ms=60, loss=loss, double=loss, straggle=loss, straggle_ms=8_000
     )
-    world = PodScheduler(seed, pods[:count], weather)
+    world = PodScheduler(seed, pods[:count], conditions)
     spared = rng.choice(world.founders)
     for pod in rng.sample(pods, len(pods)):
         world.start(pod)

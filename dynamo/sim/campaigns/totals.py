@@ -191,7 +191,7 @@ class CampaignTotals:
             ("operations", f"{self.ops_checked:,} checked: {ops}"),
             ("puts", self._batched()),
             ("faults", f"{sum(self.faults.values()):,} injected: {faults}"),
-            ("exemptions", self._excused()),
+            ("exemptions", self._describe_exemptions()),
         ]
         if self.rare_states:
             rows.append(("rare states", self._reached()))
@@ -206,7 +206,7 @@ class CampaignTotals:
             f"in batches, {separated:,} of those completed individually"
         )
 
-    def _excused(self) -> str:
+    def _describe_exemptions(self) -> str:
         used = [f"{name} {count:,}" for name, count in self.exemptions.most_common() if count]
         return f"{self.exemptions.total():,} used: {', '.join(used)}" if used else "none used"
 

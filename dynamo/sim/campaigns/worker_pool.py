@@ -58,7 +58,7 @@ GC_THRESHOLD = 200_000  # objects
 HASH_SEEDS = 4_294_967_295  # the maximum PYTHONHASHSEED
 
 
-def perform(job: Job) -> Outcome:
+def run_job(job: Job) -> Outcome:
     """Run a job in this process."""
     began_s = time.process_time()
     with BUGS[job.bug].injected() if job.bug else contextlib.nullcontext():
@@ -386,7 +386,7 @@ def serve() -> None:
     while True:
         job = decode(jobs.get())
         try:
-            outcome = perform(job)
+            outcome = run_job(job)
         except Exception:
             outcome = _failed(job, CRASHED, traceback.format_exc())
         results.write(msgspec.json.encode(outcome) + b"\n")

@@ -89,13 +89,13 @@ class AckChecker:
         self, put: m.Put, table: ring.OwnershipTable, forced: NodePredicate | None = None
     ) -> dict[str, int]:
         """Return how many disks must hold a put in each site, given the replicas in `table`."""
-        world, asked, needed = self._world, put.w, {}
+        world, requested, needed = self._world, put.w, {}
         replicas = table.owners(ring.partition_of(put.key, world.config.partitions))
-        for site, owners in Counter(map(world.network.site_of, replicas)).items():
+        for site, n in Counter(map(world.network.site_of, replicas)).items():
             if all(map(forced or world.census.forced, world.network.in_site(site, replicas))):
                 continue
-            w = asked if asked > 0 else world.config.w or quorum(owners)
-            needed[site] = {m.QUORUM: quorum(owners), m.ALL: owners}.get(asked, min(w, owners))
+            w = requested if requested > 0 else world.config.w or quorum(n)
+            needed[site] = {m.QUORUM: quorum(n), m.ALL: n}.get(requested, min(w, n))
         return needed
 
     def before_answer(self, client: str, message: Message, node: str = "") -> None:
@@ -190,12 +190,12 @@ class AckChecker:
         world, durable = self._world, bool(put.flags & m.DURABLE)
         storage_key = ring.storage_key(put.key, world.config.partitions)
         ownership = world.table.ownerships[partition_of_storage_key(storage_key)]
-        owners = ownership.readers
-        names = list(owners)
+        replicas = ownership.readers
+        names = list(replicas)
         # Fallback nodes count for a sloppy put (C3). If the partition has moved, so does a replica
         # from one phase before or after the one that the coordinator knows.
         if put.flags & m.SLOPPY or ownership.ver != FIRST_VER:
-            names += [name for name in world.hosts if name not in owners]
+            names += [name for name in world.hosts if name not in replicas]
         disks: list[str] = []
 
         def has_put(disk: Disk) -> bool:

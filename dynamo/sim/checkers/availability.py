@@ -105,7 +105,7 @@ class AvailabilityChecker(Checker):
         hosts = (
             list(world.hosts) if is_spanning else world.network.in_site(client.home, world.hosts)
         )
-        reachable = self._within_reach(client.name, hosts)
+        reachable = self._reachable_nodes(client.name, hosts)
         if reachable is None or (is_spanning and reachable != hosts):
             return
         exemption = self._exemption(op, started_ms, len(reachable) < len(hosts))
@@ -134,16 +134,18 @@ class AvailabilityChecker(Checker):
         has_clone = op.pin in clones.fronts or clones.ended_ms.get(op.pin, -1) >= started_ms
         return Exemption.CLONE.when(has_clone)
 
-    def _within_reach(self, client: str, hosts: list[str]) -> list[str] | None:
+    def _reachable_nodes(self, client: str, hosts: list[str]) -> list[str] | None:
         """Return the nodes on the client's side of a clean partition; None if it is not clean."""
         world = self.world
         joined = world.network.are_joined
-        awake = [x for x in hosts if world.hosts[x].node is not None and not world.hosts[x].paused]
-        reachable = [name for name in awake if joined(client, name)]
+        running = [
+            x for x in hosts if world.hosts[x].node is not None and not world.hosts[x].paused
+        ]
+        reachable = [name for name in running if joined(client, name)]
         for name in reachable:
             if any(other != name and not joined(name, other) for other in reachable):
                 return None
-        for name in awake:
+        for name in running:
             if name not in reachable and any(
                 world.network.is_open(a, b)
                 for other in reachable
@@ -182,8 +184,8 @@ class AvailabilityChecker(Checker):
             return False
         lists = world.table.write_sets(partition) if is_write else [world.table.owners(partition)]
         return all(
-            (owners := world.network.in_site(site, names))
-            and self._is_met(op, is_write, owners, reachable)
+            (replicas := world.network.in_site(site, names))
+            and self._is_met(op, is_write, replicas, reachable)
             for names in lists
         )
 
@@ -196,32 +198,36 @@ class AvailabilityChecker(Checker):
             node and node.components.visibility.is_last_write_wins(op.key) for node in nodes
         )
 
-    def _is_met(self, op: Op, is_write: bool, owners: list[str], reachable: list[str]) -> bool:
+    def _is_met(self, op: Op, is_write: bool, replicas: list[str], reachable: list[str]) -> bool:
         config, world = self.world.config, self.world
         partition = partition_of(op.key, config.partitions)
-        there = [name for name in owners if name in reachable]
-        asked, strictly = op.levels
-        asked = 1 if self._degrades(op) else asked
+        available = [name for name in replicas if name in reachable]
+        requested, strictly = op.levels
+        requested = 1 if self._degrades(op) else requested
         if not is_write:
-            ready = [name for name in there if is_synced(world.hosts[name], partition)]
-            r = self._level(asked, config.r, len(owners))
-            pr = self._level(strictly, 0, len(owners)) if strictly else 0
+            ready = [name for name in available if is_synced(world.hosts[name], partition)]
+            r = self._level(requested, config.r, len(replicas))
+            pr = self._level(strictly, 0, len(replicas)) if strictly else 0
             return len(ready) >= max(r, pr, 1)
-        w = self._level(asked, config.w, len(owners))
-        pw = self._level(strictly, 0, len(owners)) if strictly else 0
+        w = self._level(requested, config.w, len(replicas))
+        pw = self._level(strictly, 0, len(replicas)) if strictly else 0
         disks = [host.disk for host in world.hosts.values()]
-        if any(x.disk_full or x.short_ms >= op.started_ms for x in disks) or len(there) < pw:
+        if any(x.disk_full or x.short_ms >= op.started_ms for x in disks) or len(available) < pw:
             return False
-        holders = len(there)
+        holders = len(available)
         if op.flags & m.SLOPPY:
-            holders += min(len(reachable) - len(there), len(owners) - len(there))
-        return holders >= w and (bool(there) or bool(op.flags & m.SLOPPY and not pw))
+            holders += min(len(reachable) - len(available), len(replicas) - len(available))
+        return holders >= w and (bool(available) or bool(op.flags & m.SLOPPY and not pw))
 
     @staticmethod
-    def _level(asked: int, own: int, owners: int) -> int:
-        if asked == m.ALL:
-            return owners
-        return quorum(owners) if asked == m.QUORUM else min(asked or own or quorum(owners), owners)
+    def _level(requested: int, own: int, replicas: int) -> int:
+        if requested == m.ALL:
+            return replicas
+        return (
+            quorum(replicas)
+            if requested == m.QUORUM
+            else min(requested or own or quorum(replicas), replicas)
+        )
 
 
 def availability_checker(world: WorldView) -> AvailabilityChecker:

@@ -74,12 +74,12 @@ def may_apply_twice(op: Op) -> bool:
     which may still apply them. If one node rejected the write and only the next is in doubt, the
     result is a false positive.
     """
-    stood_in = (
+    used_fallback = (
         op.response is not None and isinstance(op.response, m.PutOk) and bool(op.response.stand_ins)
     )
     # Attempts beyond those in `asked` were made in another session.
-    further = len(set(op.asked)) > 1 or op.sent > len(op.asked)
-    return op.maybe_applied and (further or (stood_in and op.sent > 1))
+    tried_other_nodes = len(set(op.asked)) > 1 or op.sent > len(op.asked)
+    return op.maybe_applied and (tried_other_nodes or (used_fallback and op.sent > 1))
 
 
 def merged_of(values: list[Any], kind: int) -> cv.CrdtState:
@@ -177,19 +177,19 @@ class CrdtChecker(Checker):
         open_ = [change.amount for change in updates if change.write.status != OK]
         if _is_subset_sum(value - known, open_):
             return
-        excused: list[tuple[int, Exemption]] = []  # by how much the sum may differ, and why
+        exempted: list[tuple[int, Exemption]] = []  # by how much the sum may differ, and why
         for change in acknowledged:
             if exemption := self.oracle.loss_exemption(change.write):
-                excused.append((-change.amount, exemption))
+                exempted.append((-change.amount, exemption))
             elif change.copied():
-                excused.append((change.amount, Exemption.CLONE))
-        is_excused = _is_subset_sum(value - known, open_ + [amount for amount, _ in excused])
+                exempted.append((change.amount, Exemption.CLONE))
+        is_exempt = _is_subset_sum(value - known, open_ + [amount for amount, _ in exempted])
         self.oracle.accuse(
             "I7",
             key,
             f"the counter is {value} {where}, which is not the acknowledged {known} plus "
             f"any subset of {open_}",
-            unless=excused[0][1] if is_excused else None,
+            unless=exempted[0][1] if is_exempt else None,
         )
 
     def _check_elements(

@@ -84,8 +84,8 @@ def why_regressed(before: dvv.Clock, after: dvv.Clock) -> str:
 
 def rows_of(world: WorldView, storage_key: bytes) -> dict[str, bytes]:
     """Return each replica's stored row for a key, or b"" if it has none."""
-    owners = world.table.writers(partition_of_storage_key(storage_key))
-    records = {name: world.hosts[name].disk.peek(OBJECTS, storage_key) for name in owners}
+    replicas = world.table.writers(partition_of_storage_key(storage_key))
+    records = {name: world.hosts[name].disk.peek(OBJECTS, storage_key) for name in replicas}
     return {name: record[CHECKSUM_BYTES:] if record else b"" for name, record in records.items()}
 
 
@@ -184,7 +184,7 @@ class DotChecker(Checker):
 
     def _note(self, put_id: bytes, actor: bytes, n: int) -> None:
         known = self._of.setdefault(put_id, {})
-        if (actor, n) not in known and (write := self.oracle.writes.get(self._named(put_id))):
+        if (actor, n) not in known and (write := self.oracle.writes.get(self._write_name(put_id))):
             write.stored_ms = self.world.now_ms
         known[actor, n] = None
         if len(known) > 1:
@@ -202,8 +202,9 @@ class DotChecker(Checker):
                     self.oracle.accuse(
                         "D1",
                         full_key_of(storage_key),
-                        f"({actor.hex()}, {n - i}) is {self._named(value[dvv.PUT_ID])} on "
-                        f"{host.name}, and was {self._named(first)} before: one dot, two writes",
+                        f"({actor.hex()}, {n - i}) is {self._write_name(value[dvv.PUT_ID])} on "
+                        f"{host.name}, and was {self._write_name(first)} before: "
+                        "one dot, two writes",
                     )
                 self._check_value(host, storage_key, value)
 
@@ -215,7 +216,7 @@ class DotChecker(Checker):
         replacement arrived first, and the dot appeared reused. The put may then reappear as a
         sibling of that replacement, and nothing else is excused.
         """
-        write = self.oracle.writes.get(self._named(put_id))
+        write = self.oracle.writes.get(self._write_name(put_id))
         if write is None or write.attempts > 1:
             return
         if self.oracle.has_few_ids:
@@ -223,12 +224,12 @@ class DotChecker(Checker):
         elif self.oracle.loss_ms < 0:
             write.anew = True
 
-    def _named(self, put_id: bytes) -> str:
+    def _write_name(self, put_id: bytes) -> str:
         return self.world.uids.get(put_id, put_id.hex())
 
     def _check_value(self, host: Host, storage_key: bytes, value: dvv.Value) -> None:
         oracle, key = self.oracle, full_key_of(storage_key)
-        uid = self._named(value[dvv.PUT_ID])
+        uid = self._write_name(value[dvv.PUT_ID])
         write = oracle.writes.get(uid)
         if write is None or write.key != key:
             oracle.accuse(
@@ -326,12 +327,12 @@ class RowChecker(Checker):
         world, partition = self.world, partition_of_storage_key(storage_key)
         if world.census.discarded(host.name) or host.node is None:
             return True
-        owners = host.node.table.writers(partition)  # in its own view, which may be outdated
-        if host.name in owners:
+        replicas = host.node.table.writers(partition)  # in its own view, which may be outdated
+        if host.name in replicas:
             return False
         # The replicas may have purged the key since they confirmed it.
         left = [x for x in mine if world.acks.purged_up_to(storage_key, x[0]) < x[1]]
-        return not left or all(holds(world, name, storage_key, left) for name in owners)
+        return not left or all(holds(world, name, storage_key, left) for name in replicas)
 
 
 def holds(world: WorldView, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:
@@ -421,7 +422,7 @@ class HintChecker(Checker):
             if not (gone and left):  # it was written, not just delivered to some of its targets
                 self._rows.pop((host.name, storage_key), None)
         if touched and host.node is not None:
-            self._balance(host.name, host.node)
+            self._check_hint_counts(host.name, host.node)
         if host.node is not None and not host.node.stats["hints_refused"]:
             self._check_new_batches(host, host.node, first)
 
@@ -448,7 +449,7 @@ class HintChecker(Checker):
                 continue
             if target.lost_ms >= since_ms or self.world.clones.serve(hint_target):
                 continue  # it may have acknowledged, and lost its disk since
-            if self._passed_on(storage_key, hint_target, owed):
+            if self._is_on_current_replicas(storage_key, hint_target, owed):
                 continue
             record = target.disk.peek(OBJECTS, storage_key)
             why = "does not have the key"
@@ -461,16 +462,16 @@ class HintChecker(Checker):
                     f"{host.name} erases its hint for {hint_target}, which {why}",
                 )
 
-    def _passed_on(self, storage_key: bytes, hint_target: str, owed: bytes) -> bool:
+    def _is_on_current_replicas(self, storage_key: bytes, hint_target: str, owed: bytes) -> bool:
         """Return whether the hint's target is a former owner and all current owners have the data.
 
         The target may have stored the hint, handed off the partition and dropped the row while its
         acknowledgement was in flight.
         """
-        owners = self.world.table.writers(partition_of_storage_key(storage_key))
+        replicas = self.world.table.writers(partition_of_storage_key(storage_key))
         clock = clock_of(owed)
-        return hint_target not in owners and all(
-            holds(self.world, name, storage_key, clock) for name in owners
+        return hint_target not in replicas and all(
+            holds(self.world, name, storage_key, clock) for name in replicas
         )
 
     def _rerouted(self, host: Host, storage_key: bytes, hint_target: str, owed: bytes) -> bool:
@@ -487,22 +488,22 @@ class HintChecker(Checker):
         ):
             return True
         writers = cluster.table.writers(partition_of_storage_key(storage_key))
-        owners = [name for name in writers if not cluster.has_departed(name)]
-        if hint_target in owners:
+        replicas = [name for name in writers if not cluster.has_departed(name)]
+        if hint_target in replicas:
             return False
         record = host.disk.peek(HINTS, storage_key)
         left = decode_hint(record[CHECKSUM_BYTES:]).hint_targets if record else []
         clock = clock_of(owed)
-        return all(name in left or holds(world, name, storage_key, clock) for name in owners)
+        return all(name in left or holds(world, name, storage_key, clock) for name in replicas)
 
-    def _balance(self, name: str, node: Node) -> None:
+    def _check_hint_counts(self, name: str, node: Node) -> None:
         stats = node.stats
         if stats["hints_corrupt"] or node.hints.uncounted:
             return
         pending = sum(node.hints.counts().values())
         created = stats["hints_created"]
-        ways = ("hints_delivered", "hints_rerouted", "hints_discarded", "hints_lost")
-        delivered = sum(stats[way] for way in ways)
+        outcomes = ("hints_delivered", "hints_rerouted", "hints_discarded", "hints_lost")
+        delivered = sum(stats[outcome] for outcome in outcomes)
         if created != delivered + pending:
             self.oracle.accuse(
                 "I9", b"", f"{name} created {created} hints, delivered {delivered}, keeps {pending}"
@@ -531,7 +532,7 @@ class BootChecker(Checker):
         self._boots[host.name] = (boot, self.world.now_ms)
 
 
-def _walks(exchange: Exchange) -> int:
+def _sync_count(exchange: Exchange) -> int:
     """Count the ordinary partition syncs in progress."""
     return sum(1 for _ in exchange.schedule.repair_walks())
 
@@ -575,7 +576,7 @@ class LimitChecker(Checker):
             len(operations.pending) > config.pending_ops_max
             or held_bytes > config.pending_bytes_max
             or len(hint_delivery._in_flight) > config.hint_batch * peers
-            or _walks(exchange) > config.exchange_arcs * peers
+            or _sync_count(exchange) > config.exchange_arcs * peers
             or len(exchange.asked) > REQUESTS_KEPT * peers
             or len(replica.superseded_ids) > config.ids_max + len(replica.ids._still_stored)
             or len(node.events) > EVENTS_MAX
@@ -585,7 +586,7 @@ class LimitChecker(Checker):
                 b"",
                 f"{host.name} is over a limit: {len(operations.pending)} operations of "
                 f"{held_bytes} bytes, {len(hint_delivery._in_flight)} hints on the wire,"
-                f" {_walks(exchange)} walks, {len(exchange.asked)} questions, "
+                f" {_sync_count(exchange)} walks, {len(exchange.asked)} questions, "
                 f"{len(replica.superseded_ids)} ids, {len(node.events)} events",
             )
         if why := why_unbounded(host):
@@ -626,7 +627,7 @@ class LimitChecker(Checker):
             "operations": len(node.operations.pending),
             "bytes": node.budget.bytes_held,
             "hints on the wire": len(node.components.hint_delivery._in_flight),
-            "walks": _walks(node.components.exchange),
+            "walks": _sync_count(node.components.exchange),
             "keys with waiting puts": len(node.components.reservations.waiting),
             "partitions to index": len(index.rows_to_check) + len(index.entries_to_check),
         }

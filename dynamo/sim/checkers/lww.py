@@ -32,7 +32,7 @@ PREFIX = ring.full_key(BUCKET, b"")
 LAST_WRITE_WINS = NO_PROPERTIES._replace(ver=1, conflicts=NEWEST)
 
 
-def establish(world: WorldView) -> None:
+def install_lww(world: WorldView) -> None:
     """Make the bucket last-write-wins."""
     install(world, BUCKET, LAST_WRITE_WINS)
 
@@ -54,7 +54,7 @@ class LwwChecker(Checker):
 
     def __init__(self, world: WorldView) -> None:
         super().__init__(world)
-        self._unheard_ms = -1  # when a node was last seen serving without the properties
+        self._properties_missing_ms = -1  # when a node was last seen serving without the properties
 
     def started(self, host: Host) -> None:
         """Note a node that starts without the properties, before it can learn them."""
@@ -64,12 +64,12 @@ class LwwChecker(Checker):
         """Record whether any node lacks the bucket's properties. Call this before each request."""
         for host in hosts or self.world.hosts.values():
             if host.node is not None and BUCKET.hex() not in host.node.cluster.properties:
-                self._unheard_ms = self.world.now_ms
+                self._properties_missing_ms = self.world.now_ms
 
     def excuses(self, begun_ms: int) -> bool:
         """Whether a request begun at `begun_ms` may have reached a node without the properties."""
         self.look()
-        return self._unheard_ms >= begun_ms
+        return self._properties_missing_ms >= begun_ms
 
     def read(
         self, key: bytes, values: list[Any], begun_ms: int, strict: bool, scope: Scope = LOCAL

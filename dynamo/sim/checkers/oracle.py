@@ -717,37 +717,39 @@ class Oracle:
             self.accuse("I1", key, text, unless=exemptions[0] if all(exemptions) else None)
 
     def _nothing_extra(self, key: bytes, shown: Iterable[str], present: list[Write]) -> None:
-        happened = [*present, *(write for write in self.of(key).writes if write.status == OK)]
+        applied = [*present, *(write for write in self.of(key).writes if write.status == OK)]
         covered = 0
-        for write in happened:
+        for write in applied:
             covered |= write.past
         for uid in shown:
             returned = self.writes.get(uid)
             if returned is None or not returned.bit & covered:
                 continue
-            later = [write for write in happened if returned.bit & write.past]
+            later = [write for write in applied if returned.bit & write.past]
             # An overwrite that is still in progress may replace, in its next round, a concurrent
             # write that replaced its previous round.
             later = [x for x in later if x in present or x.begun_ms > returned.last_round_ms]
             if not later:
                 continue
             # A write that may be absent exposes what it covered.
-            firm = [write for write in later if write in present or not self.loss_exemption(write)]
-            other = (firm or later)[0]
+            durable = [
+                write for write in later if write in present or not self.loss_exemption(write)
+            ]
+            other = (durable or later)[0]
             resent = Exemption.RESENT_PUT.when(self.may_return(uid, at_rest=True))
             self.accuse(
                 "I3" if other.delete else "I4",
                 key,
                 f"{returned} is shown at rest; {other} covers it",
-                unless=resent if firm else self.loss_exemption(other),
+                unless=resent if durable else self.loss_exemption(other),
             )
 
     def rows_at_rest(self, owned: Mapping[str, Mapping[str, Mapping[bytes, bytes]]]) -> None:
         """Check that replicas have identical rows (I5): partition -> replica -> key -> row."""
-        for partition, owners in owned.items():
-            names = list(owners)
+        for partition, replicas in owned.items():
+            names = list(replicas)
             for name in names[1:]:
-                mine, theirs = owners[names[0]], owners[name]
+                mine, theirs = replicas[names[0]], replicas[name]
                 if mine == theirs:
                     continue
                 for key in sorted({**mine, **theirs}):

@@ -30,9 +30,9 @@ from dynamo.sim.hardware.machine import Disk, Host
 _decode = msgspec.msgpack.Decoder(list).decode
 
 
-def _decides_alone(host: Host, owners: tuple[str, ...]) -> bool:
+def _decides_alone(host: Host, replicas: tuple[str, ...]) -> bool:
     """Return whether all other replicas were abandoned, so that whole moves take one step."""
-    others = [name for name in owners if name != host.name]
+    others = [name for name in replicas if name != host.name]
     return host.node is not None and all(map(host.node.cluster.is_force_removed, others))
 
 
@@ -90,11 +90,11 @@ class OwnershipChecker(Checker):
         self, host: Host, partition: int, old: Ownership, new: Ownership
     ) -> None:
         """Add the moves that a node finished within one step to the chain."""
-        last, owners = self._last_switch(partition)
+        last, replicas = self._last_switch(partition)
         if new.phase == DONE:
             if new.ver > self._unseen.get((partition, new.current), -1):  # not added already
                 self._switched(host, partition, new.ver, old.readers, new.current)
-        elif new.ver > last and sorted(new.current) != sorted(owners):  # the next move has begun
+        elif new.ver > last and sorted(new.current) != sorted(replicas):  # the next move has begun
             self._switched(host, partition, new.ver - 1, old.readers, new.current)
             self._unseen[partition, new.current] = new.ver - 1
 
@@ -137,23 +137,23 @@ class OwnershipChecker(Checker):
         partition: int,
         ver: int,
         current: tuple[str, ...],
-        coming: tuple[str, ...],
+        incoming: tuple[str, ...],
     ) -> None:
         chain = self._chains.setdefault(partition, {})
         if ver in chain:
             return
-        last, owners = self._last_switch(partition)
-        while sorted(current) != sorted(owners) and self._is_destroyed(partition, last):
+        last, replicas = self._last_switch(partition)
+        while sorted(current) != sorted(replicas) and self._is_destroyed(partition, last):
             del chain[last]
-            last, owners = self._last_switch(partition)
-        if ver < last or sorted(current) != sorted(owners):
+            last, replicas = self._last_switch(partition)
+        if ver < last or sorted(current) != sorted(replicas):
             self.oracle.accuse(
                 "I10",
                 b"",
-                f"{host.name} switches partition {partition} from {current} to {coming}, but "
-                f"{owners} have owned it since version {last}",
+                f"{host.name} switches partition {partition} from {current} to {incoming}, but "
+                f"{replicas} have owned it since version {last}",
             )
-        chain[ver] = coming
+        chain[ver] = incoming
 
     def at_rest(self) -> None:
         census = self.world.census

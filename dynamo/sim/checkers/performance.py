@@ -69,8 +69,8 @@ class DrainChecker(Checker):
 
     def __init__(self, world: WorldView) -> None:
         super().__init__(world)
-        self._was_cut = False
-        self._backlog = self._began_ms = self._carried = 0
+        self._was_partitioned = False
+        self._backlog = self._began_ms = self._bytes_sent = 0
         self._written = 0  # the size of the hints that the puts since then would have needed
         self._up: set[tuple[str, str]] = set()
 
@@ -81,11 +81,11 @@ class DrainChecker(Checker):
     def stepped(self, host: Host, node: Node) -> None:
         world, network = self.world, self.world.network
         if not network.is_whole():
-            self._was_cut = True
-        elif self._was_cut:
-            self._was_cut = False
+            self._was_partitioned = True
+        elif self._was_partitioned:
+            self._was_partitioned = False
             self._backlog = sum(map(_hinted_bytes, world.hosts.values()))
-            self._began_ms, self._carried = world.now_ms, network.counts["bytes"]
+            self._began_ms, self._bytes_sent = world.now_ms, network.counts["bytes"]
             self._written = 0
         if not self._backlog or not network.bandwidths:
             return
@@ -94,7 +94,7 @@ class DrainChecker(Checker):
                 self._up.add((host.name, name))
             elif (host.name, name) in self._up:
                 self.oracle.accuse("I28", b"", f"a backlog made {host.name} mark {name} down")
-        took_ms, sent = world.now_ms - self._began_ms, network.counts["bytes"] - self._carried
+        took_ms, sent = world.now_ms - self._began_ms, network.counts["bytes"] - self._bytes_sent
         link_per_ms = min(network.bandwidths.values()) / 1_000
         load = self._written / max(took_ms, 1) / link_per_ms
         spare_per_ms = (1 - load) * link_per_ms if load <= LOAD_SHARE_MAX else 0

@@ -84,7 +84,7 @@ from dynamo.sim.clients.deleting import empty, invalidate
 from dynamo.sim.clients.edits import increment, session
 from dynamo.sim.clients.expiry import TTL_BUCKET, WITH_DEFAULT_TTL, cycle, rewrite
 from dynamo.sim.clients.groups import read_range, write_row
-from dynamo.sim.clients.lifetimes import EXPIRING_BUCKETS, expire, outlive
+from dynamo.sim.clients.lifetimes import EXPIRING_BUCKETS, expire, rewrite_after_stall
 from dynamo.sim.clients.modifying import add_by_modify, modify_or_resolve
 from dynamo.sim.clients.overtaking import overtake
 from dynamo.sim.clients.renewals import renew
@@ -99,15 +99,16 @@ from dynamo.sim.clients.workload import KnownState, Lane, Levels, PutResult, Sim
 
 BUCKET = b"sim"
 SET_PREFIX = ring.full_key(BUCKET, b"set")
-BORROWED_MAX = 32
+SHARED_CONTEXTS_MAX = 32
 DELETED_KEYS = 24  # keys that are deleted, left alone, and written again
 MERGES_MAX = 4
 OVERLAP_MS_MAX = 30
 REREAD_KEYS = 8
 BULK_KEYS = 24
 THINK_MS_MAX = 300  # between a read and its write
-STORM_MS = 300  # how long all clients write the same key; only its last writes are checked at rest
-CROWD_PUTS = 6
+# How long all clients write the same key. Only its last writes are checked at rest.
+HOT_KEY_MS = 300
+CONCURRENT_PUTS = 6
 PUT_REQUESTS_MAX = 3  # of a plain put in a ring without faults
 SCANNED_PARTITIONS_MAX = (
     64  # a scan queries every replica of every partition; more would swamp the rest
@@ -121,7 +122,7 @@ def full(name: str) -> bytes:
 
 
 def shared(client: SimClient) -> bytes:
-    """Return a key that other clients also use, or the loner's private key."""
+    """Return a key that other clients also use, or a sole writer's private key."""
     profile, rng = client.habit, client.rng
     if profile.loner:
         return full(f"own-{client.name}")
@@ -177,8 +178,8 @@ def auto(client: SimClient) -> Lane:
     yield from client.process.as_request(steps) if client.rng.random() < 0.7 else steps
 
 
-def storm(client: SimClient) -> Lane:
-    result = yield from _overwrite(client, full(f"storm{client.world.now_ms // STORM_MS}"))
+def overwrite_hot_key(client: SimClient) -> Lane:
+    result = yield from _overwrite(client, full(f"storm{client.world.now_ms // HOT_KEY_MS}"))
     write, siblings = result.write, result.known.payloads if result.known else []
     if len(siblings) == 1 and len(write.payload or b"") > LARGE_BYTES:
         siblings = []  # the value that has replaced it overtook its chunks
@@ -190,21 +191,21 @@ def storm(client: SimClient) -> Lane:
 
 def _are_ordered(client: SimClient) -> bool:
     """Whether all overwrites go to one coordinator, and none abandons its reservation."""
-    habits = [x.habit for x in client.world.clients.values() if isinstance(x, SimClient)]
+    profiles = [x.habit for x in client.world.clients.values() if isinstance(x, SimClient)]
     return not has_tiny_tables(client.world.config) and not any(
         x.wandering or x.pinned or x.via or x.hasty or x.weights.get("quit")
-        for x in habits
+        for x in profiles
         if x.weights.get("storm")
     )
 
 
-def crowd(client: SimClient) -> Lane:
-    key = full(f"crowd{client.world.now_ms // STORM_MS}")
+def overwrite_concurrently(client: SimClient) -> Lane:
+    key = full(f"crowd{client.world.now_ms // HOT_KEY_MS}")
 
     def overwrite() -> Lane:
         yield from _overwrite(client, key, is_queued=False)
 
-    for _ in range(CROWD_PUTS - 1):
+    for _ in range(CONCURRENT_PUTS - 1):
         client.fork(overwrite(), client.rng.randrange(3))
     yield from overwrite()
 
@@ -254,7 +255,7 @@ def remove(client: SimClient) -> Lane:
         yield from put(client, key, _basis(client, known), delete=True)
 
 
-def cold(client: SimClient) -> Lane:
+def write_once(client: SimClient) -> Lane:
     yield from put(client, full(f"cold-{client.name}-{client.rng.randrange(1 << 30)}"), None)
 
 
@@ -340,14 +341,14 @@ def share_context(client: SimClient, key: bytes) -> None:
     """Publish this client's context for a key as a token for other clients."""
     kept = client.kept(key)
     board = client.world.board
-    if kept and len(board) < BORROWED_MAX:
+    if kept and len(board) < SHARED_CONTEXTS_MAX:
         board.append((key, Context(kept[-1].context).to_token(), kept[-1].seen))
 
 
-def borrow(client: SimClient) -> Lane:
+def use_shared_context(client: SimClient) -> Lane:
     board = client.world.board
     if client.rng.random() < 0.2:
-        yield from forge(client)
+        yield from use_invalid_context(client)
         return
     if not board:
         yield from read(client)
@@ -359,7 +360,7 @@ def borrow(client: SimClient) -> Lane:
     yield from put(client, key, known, delete=client.rng.random() < 0.1)
 
 
-def forge(client: SimClient) -> Lane:
+def use_invalid_context(client: SimClient) -> Lane:
     """Write with a context that was not issued for this key, which must be rejected (D4)."""
     key, other = shared(client), shared(client)
     kept = client.kept(other)
@@ -441,14 +442,14 @@ ACTIONS: dict[str, Action] = {
     "blind": blind,
     "auto": auto,
     "remove": remove,
-    "cold": cold,
+    "cold": write_once,
     "churn": churn,
     "exhume": rewrite_deleted,
     "pile": add_sibling,
     "chain": chain,
     "burst": burst,
     "many": any_burst,
-    "borrow": borrow,
+    "borrow": use_shared_context,
     "set": add,
     "scan": scan_,
     "inspect": inspect,
@@ -475,8 +476,8 @@ ACTIONS: dict[str, Action] = {
     "overtake": overtake,
     "row": write_row,
     "range": read_range,
-    "storm": storm,
-    "crowd": crowd,
+    "storm": overwrite_hot_key,
+    "crowd": overwrite_concurrently,
     "stampede": stampede,
     "invalidate": invalidate,
     "empty": empty,
@@ -489,7 +490,7 @@ ACTIONS: dict[str, Action] = {
     "session": session,
     "cache": cache,
     "evict": evict,
-    "outlive": outlive,
+    "outlive": rewrite_after_stall,
     "retry": retry,
     "fan_out": fan_out,
     "contend": contend,

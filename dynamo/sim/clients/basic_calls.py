@@ -82,5 +82,5 @@ def any_value(client: SimClient) -> list[str] | bytes:
 
 def any_ttl_ms(client: SimClient, call: ObservedCall) -> int:
     """Return a time to live for some of a client's puts, and 0 for the others."""
-    is_mortal = call.profile.mortal and client.rng.random() < call.profile.mortal
-    return client.rng.choice(TTLS_MS) if is_mortal else 0
+    has_ttl = call.profile.mortal and client.rng.random() < call.profile.mortal
+    return client.rng.choice(TTLS_MS) if has_ttl else 0

@@ -77,9 +77,9 @@ class ObservedCall(SimulatedBucket):
         self.writes: list[Write] = []
         self.known: dict[bytes, KnownState] = {}  # from the last response for each key
         self.progress: dict[bytes, Progress] = {}
-        self._has_asked_nodes = False  # whether its session has looked for a purge
         self._held_faults: dict[Op, str] = {}  # of the puts that its batch has not sent yet
         self.calls.on_hold = self._note_held
+        self._has_checked_purge = False  # whether its session has looked for a purge
 
     @classmethod
     def new(
@@ -149,11 +149,11 @@ class ObservedCall(SimulatedBucket):
         before = [self._begin(op) if op.kind in (m.Get, m.Put) else None for op in ops]
         yield ops
         for op, through in zip(ops, before, strict=True):
-            self._has_asked_nodes |= op.kind is m.Status
+            self._has_checked_purge |= op.kind is m.Status
             if isinstance(op.response, ValuesResponse):
                 self._note_values(op)
             if op.kind is m.Get:
-                self._got(op, self.observe(op, through))
+                self._on_get(op, self.observe(op, through))
             elif op.kind is m.Put:
                 self._put_ended(op)
 
@@ -321,7 +321,7 @@ class ObservedCall(SimulatedBucket):
         """Check the result of a get."""
         return self._client.on_read(op, through)
 
-    def _got(self, op: Op, known: KnownState | None) -> None:
+    def _on_get(self, op: Op, known: KnownState | None) -> None:
         progress = self.progress[op.key]
         if known is not None:
             self.known[op.key] = known
@@ -389,7 +389,9 @@ class ObservedCall(SimulatedBucket):
 
     def _record_read(self, progress: Progress, op: Op, known: KnownState | None) -> None:
         caller, context = self.caller, op.response.context if op.response else b""
-        self.process.model.read(caller.identity, op, progress.began, context, self._has_asked_nodes)
+        self.process.model.read(
+            caller.identity, op, progress.began, context, self._has_checked_purge
+        )
         if caller.session is not None and known is not None:
             if op.kind is m.Get:
                 self._client.check_session(op, progress.required)

@@ -1,11 +1,11 @@
 """Generates client behaviour from a seed.
 
 Each client gets a random subset of the actions, so workloads differ in kind as well as in order:
-some never delete, and in others one key takes all the traffic. An additional client (the loner)
+some never delete, and in others one key takes all the traffic. An additional client (`loner`)
 uses a private key with strict quorums.
 
-    exact     no client uses auto puts
-    crowded   many operations on few keys, for short runs; otherwise a steady 100 or more per second
+    exact      no client uses auto puts
+    contended  many operations on few keys, for short runs; otherwise a steady 100 or more a second
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ class Levels(NamedTuple):
 OWN_LEVELS = Levels()
 
 
-def strict(config: Config, copies: int) -> Levels:
+def strict(config: Config, replica_count: int) -> Levels:
     """Return overlapping levels by name, since two of three overlap but two of four do not.
 
     They are never below the ring's W. A replica that lost its disk counts again once it has synced
     with enough others for that W, but not for a lower one.
     """
-    w = config.w if config.w > quorum(copies) else m.QUORUM
+    w = config.w if config.w > quorum(replica_count) else m.QUORUM
     return Levels(r=m.QUORUM, w=w, pr=m.QUORUM, pw=w)
 
 
@@ -112,22 +112,22 @@ RATE = 101
 
 
 def generate_clients(
-    rng: random.Random, config: Config, nodes: int, exact: bool, crowded: bool
+    rng: random.Random, config: Config, nodes: int, exact: bool, contended: bool
 ) -> tuple[ClientProfile, ...]:
-    """Generate the clients of a seed, with the loner last."""
-    copies = min(config.n, nodes)
-    keys = rng.choice((1, 2, 4, 8) if crowded else (2, 4, 8, 16))
-    count = rng.choice((2, 3, 4, 6) if crowded else (4, 5, 7))
+    """Generate the clients of a seed, with the sole writer (`loner`) last."""
+    replica_count = min(config.n, nodes)
+    keys = rng.choice((1, 2, 4, 8) if contended else (2, 4, 8, 16))
+    count = rng.choice((2, 3, 4, 6) if contended else (4, 5, 7))
     hot = rng.choice((0.0, 0.0, 0.5))
-    large = rng.choice((0.0, 0.0, 0.02, 0.1) if crowded else (0.0, 0.0, 0.01, 0.03))
+    large = rng.choice((0.0, 0.0, 0.02, 0.1) if contended else (0.0, 0.0, 0.01, 0.03))
     mortal = rng.choice((0.0, 0.0, 0.0, 0.1))
     durable = rng.choice((0.0, 0.3, 1.0))
-    together = 1 if crowded else rng.choice((1, 5, 10))
+    together = 1 if contended else rng.choice((1, 5, 10))
     clients = []
     for _ in range(count):
-        weights = _weights(rng, exact, crowded)
+        weights = _weights(rng, exact, contended)
         pace_ms = 0
-        if not crowded:
+        if not contended:
             pace_ms = 1_000 * count // RATE
         clients.append(
             ClientProfile(
@@ -141,8 +141,8 @@ def generate_clients(
                 forgetful=rng.random() < 0.5,
                 wandering=rng.random() < 0.15,
                 pinned=f"n{rng.randrange(nodes) + 1}" if rng.random() < 0.15 else "",
-                levels=_levels(rng, config, copies),
-                lanes=rng.choice((1, 2)) if crowded else 32,
+                levels=_levels(rng, config, replica_count),
+                lanes=rng.choice((1, 2)) if contended else 32,
                 pace_ms=pace_ms,
                 together=together,
                 mixed=rng.random() < 0.15,
@@ -155,11 +155,11 @@ def generate_clients(
         )
     loner = ClientProfile(
         weights={"read": 1, "modify": 5},
-        think_ms=10 if crowded else 100,
+        think_ms=10 if contended else 100,
         timeout_ms=500,
         sloppy=False,
         loner=True,
-        levels=strict(config, copies),
+        levels=strict(config, replica_count),
     )
     return (*clients, loner)
 
@@ -194,9 +194,9 @@ def with_extra_actions(seed: int, clients: tuple[ClientProfile, ...]) -> tuple[C
     )
 
 
-def _weights(rng: random.Random, exact: bool, crowded: bool) -> dict[str, int]:
+def _weights(rng: random.Random, exact: bool, contended: bool) -> dict[str, int]:
     weights = {
-        "read": rng.choice((1, 1, 3) if crowded else (2, 4, 6)),
+        "read": rng.choice((1, 1, 3) if contended else (2, 4, 6)),
         "modify": rng.choice((0, 2, 4)),
         "blind": rng.choice((0, 0, 1, 2)),
         "auto": 0 if exact else rng.choice((0, 1, 3)),
@@ -214,10 +214,10 @@ def _weights(rng: random.Random, exact: bool, crowded: bool) -> dict[str, int]:
     return {name: 20 * weight for name, weight in weights.items()} | rare
 
 
-def _levels(rng: random.Random, config: Config, copies: int) -> Levels:
+def _levels(rng: random.Random, config: Config, replica_count: int) -> Levels:
     if rng.random() < 0.7:
         return Levels()
     if rng.random() < 0.5:
-        return strict(config, copies)
-    w = max(config.w, quorum(copies))
-    return Levels(r=rng.randrange(1, copies + 1), w=w if rng.random() < 0.8 else m.ALL)
+        return strict(config, replica_count)
+    w = max(config.w, quorum(replica_count))
+    return Levels(r=rng.randrange(1, replica_count + 1), w=w if rng.random() < 0.8 else m.ALL)

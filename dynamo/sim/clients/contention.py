@@ -22,7 +22,7 @@ from dynamo.sim.clients.updates import LastWriteCall
 from dynamo.sim.clients.workload import Lane, SimClient
 
 WAVES, CALLERS, START_MS_MAX, WAVE_MS_MAX = 3, 3, 10, 40
-RIVAL_PUTS = 6
+COMPETING_PUTS = 6
 FLOOD_PUTS, FLOOD_PUTS_PER_MS = 200, 20  # enough to gain more than the tolerance of ring time
 
 
@@ -72,7 +72,7 @@ def contend(client: SimClient) -> Lane:
         call.stall_ms = stall_ms
         client.fork(add_by_modify(client, key, call), 0)
     yield stall_ms
-    yield from _put_blindly(client, key, RIVAL_PUTS)
+    yield from _put_blindly(client, key, COMPETING_PUTS)
 
 
 def flood(client: SimClient) -> Lane:

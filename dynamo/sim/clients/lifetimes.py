@@ -75,7 +75,7 @@ def expire(client: SimClient) -> Lane:
     client.fork(_follow(client, key), 0)
 
 
-def outlive(client: SimClient) -> Lane:
+def rewrite_after_stall(client: SimClient) -> Lane:
     """Rewrite a key in a call that stalls after its read, and then read the key again."""
     rng, key = client.rng, ring.full_key(b"expiring", client.new_uid().encode())
     for ttl_ms in rng.sample(SHORT_TTLS_MS, rng.choice((1, 2, 2))):

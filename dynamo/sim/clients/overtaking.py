@@ -20,8 +20,8 @@ def overtake(client: SimClient) -> Lane:
     world, rng = client.world, client.rng
     key = ring.full_key(lww.BUCKET, client.new_uid().encode())
     site = world.network.site_of(client.any_node())
-    owners = world.table.owners(ring.partition_of(key, world.config.partitions))
-    replicas = [name for name in owners if world.network.site_of(name) == site]
+    all_replicas = world.table.owners(ring.partition_of(key, world.config.partitions))
+    replicas = [name for name in all_replicas if world.network.site_of(name) == site]
     if len(replicas) < 2 or client.habit.via:
         return
     lww.lww_checker(world).look()

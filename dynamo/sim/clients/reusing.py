@@ -37,12 +37,12 @@ def reuse(client: SimClient) -> Lane:
     yield from _wait(client, OUTAGE_WAIT_MS, lambda: any(x.node is None for x in replicas))
     if (delete := (yield from _delete(client, first))) is None:
         return
-    lives = {host.name: host.lives for host in replicas}
+    boot_counts = {host.name: host.lives for host in replicas}
     down = [x for x in replicas if x.node is None and client.habit.via in ("", x.name)][:1]
     yield from _wait(
         client, RESTART_WAIT_MS, lambda: all(x.node and not x.node.cluster.closed for x in down)
     )
-    restarted = [host.name for host in replicas if host.lives > lives[host.name]]
+    restarted = [host.name for host in replicas if host.lives > boot_counts[host.name]]
     update = yield from _add(client, key, down[0].name if down else "")
     second, deleted_on = update.writes[0], delete.ops[-1].response.acked
     if second.status != OK or first.attempts > 1 or second.attempts > 1:
@@ -51,7 +51,7 @@ def reuse(client: SimClient) -> Lane:
     if not is_stable or world.clones.names or any(host.lost_ms >= 0 for host in replicas):
         return
     coordinator = update.ops[0].response.acked[0]
-    if {coordinator, deleted_on[0]} <= {*lives} and coordinator in (*deleted_on, *restarted):
+    if {coordinator, deleted_on[0]} <= {*boot_counts} and coordinator in (*deleted_on, *restarted):
         world.mark("deleted set reused" + " after a restart" * (coordinator not in deleted_on))
         crdts.crdt_checker(world).note(key, crdts.RecordedUpdate(delete.writes[-1], -1, first.uid))
 

@@ -39,7 +39,7 @@ from dynamo.sim.hardware.network import Frame
 TIMEOUT_MS = 200
 PROMPT_MS = 400  # to deliver the latest state in a run without faults
 RECOVERY_MS = 10_000  # to notice a lost WAIT, subscribe again and read
-CUT_OFF_EVERY = 8  # seeds; the check takes several simulated seconds
+DISCONNECT_EVERY = 8  # seeds; the check takes several simulated seconds
 
 
 class Undecoded:
@@ -178,12 +178,12 @@ class WatchClient(Caller):
 class WatchClients:
     """All watches of one run."""
 
-    def __init__(self, world: World, count: int, load_ms: int, calm: bool) -> None:
+    def __init__(self, world: World, count: int, load_ms: int, is_faultless: bool) -> None:
         self._world = world
-        self._calm = calm
+        self._is_faultless = is_faultless
         self._all = [WatchClient(number, world) for number in range(count)]
         for client in self._all:
-            client.disturb(world.now_ms + load_ms, not calm)
+            client.disturb(world.now_ms + load_ms, not is_faultless)
 
     def check(self) -> None:
         """Check the watches of a ring at rest, and stop them."""
@@ -194,13 +194,15 @@ class WatchClients:
             self._all.remove(client)
         if not self._all:
             return
-        thawing_ms = max(0, world.thawed_ms + CLOCK_RECOVERY_MS - world.now_ms)
-        self._run_while(self._outdated, PROMPT_MS if self._calm else RECOVERY_MS + thawing_ms)
+        clock_recovery_ms = max(0, world.thawed_ms + CLOCK_RECOVERY_MS - world.now_ms)
+        self._run_while(
+            self._outdated, PROMPT_MS if self._is_faultless else RECOVERY_MS + clock_recovery_ms
+        )
         for key, text in self._outdated():
             world.oracle.accuse("I19", key, text)
-        if self._calm and any(client.errors for client in self._all):
+        if self._is_faultless and any(client.errors for client in self._all):
             world.oracle.accuse("I19", b"", "a watch raised an error in a run without faults")
-        if not world.seed % CUT_OFF_EVERY:
+        if not world.seed % DISCONNECT_EVERY:
             for client in self._all:
                 client.unheard, client.errors = list(world.hosts), 0
             self._run_while(self._silent, RECOVERY_MS)

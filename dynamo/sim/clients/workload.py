@@ -10,7 +10,7 @@ to wait. `calls` runs the production calls that way, so an action reads like ord
     if (yield from get(client, key)):
         yield from put(client, key, AUTO)
 
-A *loner* is the only writer of its key and uses strict quorums. Under any fault, each of its reads
+A `loner` is the only writer of its key and uses strict quorums. Under any fault, each of its reads
 must return its last write and no other acknowledged value.
 """
 
@@ -56,7 +56,7 @@ __all__ = [
 
 CODEC = b"\x00"  # the first byte of a payload is the client's codec tag
 EMPTY_BYTES = 12  # size of a sealed context for a key with no history
-KEPT = 4  # contexts of a key that a client may still use
+CONTEXTS_KEPT = 4  # contexts of a key that a client may still use
 
 # A lane yields operations to wait for, or a delay in milliseconds.
 Lane = Generator[list[Op] | int, None, None]
@@ -125,9 +125,10 @@ class SimClient(Caller):
         self._seen: dict[tuple[bytes, bytes], Bits] = {}  # (key, context) -> what it covers
         self._kept: dict[bytes, list[KnownState]] = {}  # recent views of each key, newest last
         # Key -> the coordinator, what was read and written through it, and since when.
-        self._through: dict[bytes, tuple[str, Bits, int]] = {}
-        self._begun_over: dict[str, bytes] = {}  # uid of an auto put not yet sent -> its context
-        self._left_alone: set[tuple[bytes, bytes]] = set()  # keys and contexts without siblings
+        self._via_coordinator: dict[bytes, tuple[str, Bits, int]] = {}
+        # The uid of an auto put not yet sent -> its context.
+        self._unsent_contexts: dict[str, bytes] = {}
+        self._sibling_free_contexts: set[tuple[bytes, bytes]] = set()  # (key, context)
         self.process = Process(profile, rng)
         self._serial = 0
         self._action_count = 0
@@ -278,12 +279,12 @@ class SimClient(Caller):
             write.scope = UNSENT if self.is_displaced else self.scope(op.params.sites)
             write.frail |= self.level(op.params.w, self.world.config.w) < self._default_w
             if op.ticket is not None and op.mode == m.AUTO:
-                self._begun_over[write.uid] = op.context
+                self._unsent_contexts[write.uid] = op.context
 
         def end(op: Op) -> None:
             oracle.end(number, self.world.now_ms)
             if op.ticket is not None:
-                self._note_alone(op)
+                self._note_sibling_free(op)
             if op.sent > 1:
                 self.world.mark("op took several attempts")
             for answered in self.world.on_answer:
@@ -298,12 +299,12 @@ class SimClient(Caller):
     def _register_put(self, op: Op) -> None:
         self.world.uids[op.put_id] = op.waiter
 
-    def _note_alone(self, op: Op) -> None:
+    def _note_sibling_free(self, op: Op) -> None:
         """Let the next queued writer of a key continue from a put that left no siblings."""
         if op.response is not None and isinstance(op.response, m.PutOk) and not op.response.values:
             covered = self._covered(self.oracle.writes[op.waiter], op.response)
             self.note_context(op.key, op.response.context, covered)
-            self._left_alone.add((op.key, op.response.context))
+            self._sibling_free_contexts.add((op.key, op.response.context))
 
     def _covered(self, write: Write, response: m.PutOk) -> Bits:
         """Return what the context of a put's response covers, apart from any siblings."""
@@ -345,12 +346,13 @@ class SimClient(Caller):
         write = self.oracle.writes[self.world.uids[put.put_id]]
         write.attempts = max(write.attempts, put.attempt + 1)
         write.requests += 1
-        if self._begun_over.pop(write.uid, put.context) != put.context:
+        if self._unsent_contexts.pop(write.uid, put.context) != put.context:
             self.world.mark("auto put goes on from the one before")
             if (write.key, put.context) not in self._seen:  # the engine read it (`first_calls`)
                 history = self.oracle.of(write.key)
                 history.perhaps |= bits_of(history.writes) & ~write.bit
-            elif (write.key, put.context) in self._left_alone:  # siblings would be unread
+            elif (write.key, put.context) in self._sibling_free_contexts:
+                # Siblings would be unread.
                 self.oracle.further(write, self.covered_by(write.key, put.context), (), False, 0)
         self.world.watch_put(self.name, write, put)
 
@@ -400,14 +402,14 @@ class SimClient(Caller):
 
     def level(self, asked: int, own: int) -> int:
         """Convert a consistency level to a number of replicas."""
-        copies = self.copies
+        n = self.copies
         if asked == m.QUORUM:
-            return quorum(copies)
-        return copies if asked == m.ALL else min(asked or own or quorum(copies), copies)
+            return quorum(n)
+        return n if asked == m.ALL else min(asked or own or quorum(n), n)
 
     def read_through(self, key: bytes) -> tuple[str, Bits, int] | None:
         """Return a key's last coordinator, what was read and written through it, and since when."""
-        return self._through.get(key)
+        return self._via_coordinator.get(key)
 
     def on_read(self, op: Op, before: tuple[str, Bits, int] | None) -> KnownState | None:
         """Check a finished get. `before` is the result of `read_through` when it began."""
@@ -419,15 +421,15 @@ class SimClient(Caller):
         levels = op.params
         context, now_ms, key = response.context, self.world.now_ms, op.key
         known, uids = self._learn(op, response.values, 0, response.acked)
-        copies, scope = self.copies, self.scope(levels.sites)
-        if levels.pr and self.overlaps(levels.pr, copies):
+        replica_count, scope = self.copies, self.scope(levels.sites)
+        if levels.pr and self.overlaps(levels.pr, replica_count):
             self.oracle.strict_read(key, uids, op.started_ms, now_ms, scope)
             if self.last:
                 self.oracle.lone_read(key, uids, self.last, now_ms, scope)
         elif (
             len(context) == EMPTY_BYTES
             and not response.degraded
-            and self.overlaps(levels.r, copies)
+            and self.overlaps(levels.r, replica_count)
         ):
             # The key never existed, according to R nodes that must each be synced (R4).
             self.oracle.strict_read(key, uids, op.started_ms, now_ms, scope)
@@ -440,7 +442,7 @@ class SimClient(Caller):
                 self.oracle.session_read(self.name, key, uids, had, now_ms)
         host = self.world.hosts.get(op.coordinator)
         if host is None or host.disk.short_ms < op.started_ms:  # a full disk gets no read repair
-            self._note_through(key, op.coordinator, known.seen)
+            self._note_coordinator(key, op.coordinator, known.seen)
         return known
 
     def overlaps(self, r: int, copies: int) -> bool:
@@ -449,14 +451,14 @@ class SimClient(Caller):
         w = max(quorum(copies), min(config.w or quorum(copies), copies))
         return self.level(r, config.r) + w > copies
 
-    def _note_through(self, key: bytes, node: str, seen: Bits) -> None:
+    def _note_coordinator(self, key: bytes, node: str, seen: Bits) -> None:
         """Record that a replica's row has these writes, which only a disk loss can undo."""
         if node not in self.world.table.owners(partition_of(key, self.world.config.partitions)):
             return
-        last, had, since_ms = self._through.get(key, ("", 0, 0))
+        last, had, since_ms = self._via_coordinator.get(key, ("", 0, 0))
         if last != node or self.world.hosts[node].lost_ms >= since_ms:
             had = 0
-        self._through[key] = (node, had | seen, self.world.now_ms)
+        self._via_coordinator[key] = (node, had | seen, self.world.now_ms)
 
     def _learn(
         self, op: Op, values: list[tuple[int, bytes]], more: Bits, nodes: Sequence[str]
@@ -474,7 +476,7 @@ class SimClient(Caller):
         known = KnownState(context, self.covered_by(key, context), payloads)
         kept = self._kept.setdefault(key, [])
         kept.append(known)
-        del kept[:-KEPT]
+        del kept[:-CONTEXTS_KEPT]
         return known, uids
 
     def kept(self, key: bytes) -> list[KnownState]:
@@ -562,7 +564,7 @@ class SimClient(Caller):
     def _acknowledged(self, op: Op, response: m.PutOk, write: Write) -> KnownState:
         past, values = self._covered(write, response), response.values
         known, uids = self._learn(op, values, past, response.acked)
-        self._note_through(op.key, op.coordinator, known.seen)
+        self._note_coordinator(op.key, op.coordinator, known.seen)
         if response.stand_ins:
             self.world.mark("acknowledged with stand-ins")
         if uids and not (write.delete or response.overwritten) and write.uid not in uids:

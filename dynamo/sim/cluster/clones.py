@@ -44,11 +44,11 @@ class Clones:
         self._by_node: dict[tuple[str, int], None] = {}  # (client, request) sent to a front
         self.ended_ms: dict[str, int] = {}  # node -> when a clone of it last stopped
         self._started_ms: dict[str, int] = {}
-        self._gave_up: dict[str, int] = {}  # when each process yielded
+        self._yielded_ms: dict[str, int] = {}  # when each process yielded
         # Since when two processes have served under one name with all links up.
-        self._two_since_ms = 0
+        self._duplicate_since_ms = 0
         # Time for a node's address to spread, and for one duplicate to hear of the other.
-        self._found_ms = 6 * world.config.gossip_ms + world.config.suspicion_ms + SLACK_MS
+        self._detection_ms = 6 * world.config.gossip_ms + world.config.suspicion_ms + SLACK_MS
         self._taken: dict[str, None] = {}  # clones that have acted as the node
         self._opened: dict[str, None] = {}  # clones that have served clients
 
@@ -95,7 +95,7 @@ class Clones:
             self._world.mark("clone gone that had passed for the node")
         if host.node.trust.is_duplicate:
             self._world.mark("clone gave up")
-            self._check_aside(host, host.node)
+            self._check_yielded(host, host.node)
         self._world.record("clone ended", alias)
         self.fronts.clear()
         self.ended_ms[self.names[alias]] = self._world.now_ms
@@ -111,11 +111,11 @@ class Clones:
                 checker.drafted(drafts)
                 checker.committed(host, first)
 
-    def _check_aside(self, host: Host, node: Node) -> None:
+    def _check_yielded(self, host: Host, node: Node) -> None:
         """Check that a process that yielded lists the acknowledged writes that only it has."""
         world, config = self._world, self._world.config
         if (
-            world.now_ms - self._gave_up[host.name]
+            world.now_ms - self._yielded_ms[host.name]
             < config.suspicion_ms + 4 * config.replica_timeout_ms
         ):
             return
@@ -140,15 +140,15 @@ class Clones:
 
         A clone's last message may arrive after it has exited.
         """
-        given_up = [
+        yielded = [
             name
             for name, host in self._world.hosts.items()
             if host.node is not None and host.node.trust.is_duplicate
         ]
-        for name in given_up:
+        for name in yielded:
             self._world.kill(name)
             self._world.start(name)
-        return bool(given_up)
+        return bool(yielded)
 
     def serve(self, name: str) -> bool:
         """Whether a clone acts, or has acted, as this node."""
@@ -176,23 +176,23 @@ class Clones:
             self._taken[host.name] = None
             self._world.note_change()
         if node.trust.is_duplicate:
-            self._gave_up.setdefault(host.name, self._world.now_ms)
+            self._yielded_ms.setdefault(host.name, self._world.now_ms)
         world, name = self._world, self.names[host.name]
-        beside = world.hosts[name]
+        original_host = world.hosts[name]
         if node.cluster.closed is None and host.name not in self._opened:
             self._opened[host.name] = None
-            if any(not held_by(host, *row) for row in beside.disk.scan(OBJECTS)):
+            if any(not held_by(host, *row) for row in original_host.disk.scan(OBJECTS)):
                 world.oracle.two_serve = True
                 world.mark("an old copy serves")
-        original = None if beside.paused else beside.node
+        original = None if original_host.paused else original_host.node
         if original is None or original.cluster.closed or node.cluster.closed:
-            self._two_since_ms = world.now_ms
+            self._duplicate_since_ms = world.now_ms
             return
         world.oracle.two_serve = True
         world.mark("two nodes of one name serve")
         if not world.network.is_whole() or not world.network.is_clear():
-            self._two_since_ms = world.now_ms
-        elif world.now_ms - max(self._two_since_ms, world.thawed_ms) > self._found_ms:
+            self._duplicate_since_ms = world.now_ms
+        elif world.now_ms - max(self._duplicate_since_ms, world.thawed_ms) > self._detection_ms:
             text = f"{name} and {host.name} have served as the same node for too long"
             world.oracle.accuse("I11", b"", text)
 

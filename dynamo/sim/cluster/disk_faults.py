@@ -1,6 +1,6 @@
 """Disk faults that lose data: a whole disk, recent writes, a range, a row or a byte.
 
-Each fault kills the process if necessary, informs the checkers so that they do not blame the node,
+Each fault kills the process if necessary, informs the checkers so that they exempt the node,
 and is recorded in the trace.
 """
 
@@ -37,7 +37,7 @@ class DiskFaults:
         self.note_loss(name)
         self._world.record("wiped", name)
 
-    def forsake(self, name: str) -> None:
+    def destroy_host(self, name: str) -> None:
         self.wipe(name)
         self._world.hosts[name].forsaken = True
 
@@ -48,7 +48,7 @@ class DiskFaults:
         self._world.record("power lost", name, lost)
         return lost
 
-    def cut_power(self, host: Host, rng: random.Random) -> None:
+    def lose_unsynced(self, host: Host, rng: random.Random) -> None:
         """Lose writes whose background sync has not ended. No guarantee is weakened by that."""
         world, disk = self._world, host.disk
         records = disk.unsynced_rows()
@@ -60,13 +60,13 @@ class DiskFaults:
         world.mark("power cut before a background sync")
         world.record("power lost", host.name, lost)
 
-    def forget(self, name: str, space: int, storage_key: bytes) -> None:
+    def drop_row(self, name: str, space: int, storage_key: bytes) -> None:
         self._world.kill(name)
         self._world.hosts[name].disk.forget(space, storage_key)
         self.note_loss(name)
         self._world.record("forgotten", name, space, storage_key)
 
-    def rot(self, name: str, space: int, storage_key: bytes, at: int, bits: int) -> None:
+    def corrupt(self, name: str, space: int, storage_key: bytes, at: int, bits: int) -> None:
         self._world.hosts[name].disk.rot(space, storage_key, at, bits)
         self.note_loss(name)
         self._world.record("rotten", name, space, storage_key)
@@ -79,7 +79,7 @@ class DiskFaults:
             self.note_loss(name)
         self._world.record("unreadable", name, space, start, end)
 
-    def take_back(self, name: str, snapshot: Snapshot, unclean: bool) -> None:
+    def roll_back(self, name: str, snapshot: Snapshot, unclean: bool) -> None:
         self._world.kill(name)
         host = self._world.hosts[name]
         host.disk.restore(snapshot)

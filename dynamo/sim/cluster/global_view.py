@@ -134,12 +134,12 @@ class GlobalView:
                 self.recorded_seeds[node.name] = seeds
         if self.status(node.name) == REMOVED:
             return False  # the members ignore its state
-        news = False
+        changed = False
         for partition, ownership in enumerate(node.cluster.table.ownerships):
-            news |= self.table.adopt(partition, ownership)
+            changed |= self.table.adopt(partition, ownership)
         for name, desired in node.cluster.desired_statuses.items():
-            news |= self._merge_status(name, desired)
-        return news
+            changed |= self._merge_status(name, desired)
+        return changed
 
     def _merge_status(self, name: str, desired: DesiredStatus) -> bool:
         known = self.wishes.get(name)

@@ -129,7 +129,7 @@ class World:
         self.changed_ms = 0  # when a host or link last failed or recovered
         self.acks = AckChecker(self)
         self.watch_put = self.acks.watch
-        self._before_answer = self.acks.before_answer
+        self._before_response = self.acks.before_answer
         self.judges = [checker(self) for checker in CHECKERS]
         self._encode_frames = encode
         self._split = split
@@ -187,8 +187,8 @@ class World:
     @property
     def trip_ms(self) -> int:
         """The maximum normal delay of a frame, including the wait for its host's turn and disk."""
-        weather = self.network.weather
-        return weather.delay_ms + weather.jitter_ms + self._work_ms + self._sync_ms
+        conditions = self.network.weather
+        return conditions.delay_ms + conditions.jitter_ms + self._work_ms + self._sync_ms
 
     @property
     def is_clear(self) -> bool:
@@ -351,14 +351,14 @@ class World:
         host.doom = ""
         host.disk.crash()
         if host.disk.slow_syncs and host.disk.unsynced:
-            self._disk_faults.cut_power(host, self._rng)
+            self._disk_faults.lose_unsynced(host, self._rng)
         host.queue.clear()
         if host.capacity is not None:
             host.capacity.admission = Admission()
         host.due_ms = NEVER_MS
         host.called = False
         host.paused = False
-        self._thaw(host)
+        self._unfreeze(host)
 
     def end(self, name: str) -> None:
         """Shut a node down cleanly, unless its disk fails during the shutdown."""
@@ -386,7 +386,7 @@ class World:
 
     def resume(self, name: str) -> None:
         host = self.hosts[name]
-        self._thaw(host)
+        self._unfreeze(host)
         if host.paused:
             host.paused = False
             self.note_change()
@@ -400,7 +400,7 @@ class World:
         self.note_change()
         host.disk.doomed = point == BEFORE_COMMIT
 
-    def _thaw(self, host: Host) -> None:
+    def _unfreeze(self, host: Host) -> None:
         if host.froze_ms >= 0:
             host.thaw(self.now_ms)
             self.thawed_ms = self.now_ms
@@ -556,10 +556,10 @@ class World:
             sender, boot, sent_ms, messages, _ = frame
             if token is None:
                 token = sender
-                ghost = not frames.only_claims(messages) and host.is_ghost(
+                is_stale_boot = not frames.only_claims(messages) and host.is_ghost(
                     sender, boot, clock_ms, self.config.suspicion_ms
                 )
-                if ghost:
+                if is_stale_boot:
                     self.mark("frame of a ghost")
                     messages = [message for message in messages if type(message) in m.FROM_GHOST]
             sent_at_ms = clock_ms - age_ms(sender, boot, sent_ms, clock_ms)
@@ -587,8 +587,8 @@ class World:
     def _send(
         self, host: Host, node: Node, outbox: list[tuple[Any, Message]], clock_ms: int
     ) -> None:
-        dies = host.doom if host.doom and host.disk.wrote else ""
-        if dies == AFTER_COMMIT:
+        crash_point = host.doom if host.doom and host.disk.wrote else ""
+        if crash_point == AFTER_COMMIT:
             self.mark("died after commit")
             self._crash(host)
             return
@@ -601,7 +601,7 @@ class World:
             if type(target) is bytes:
                 target = named[target]
                 if isinstance(message, m.PutOk):
-                    self._before_answer(target, message, host.name)
+                    self._before_response(target, message, host.name)
             elif (forward := _completed_forward(node, target, message)) is not None:
                 once[target] = None
                 passed_on = unpack(forward.request, FORWARDED)
@@ -619,11 +619,11 @@ class World:
                 batches[target] = [message]
             else:
                 batch.append(message)
-        if dies == WHILE_SENDING:
+        if crash_point == WHILE_SENDING:
             batches = {to: batch for to, batch in batches.items() if self._rng.random() < 0.5}
         for target, batch in batches.items():
             self._transmit(host.name, node.boot, clock_ms, target, batch, target not in once)
-        if dies:
+        if crash_point:
             self.mark("died while sending")
             self._crash(host)
         elif self._notice_lost:
@@ -675,7 +675,7 @@ class World:
     # --- disk faults ------------------------------------------------------------------------------
 
     def note_loss(self, name: str) -> None:
-        """Record that a disk lost data, so that its node is not blamed for missing rows."""
+        """Record that a disk lost data, so that its missing rows are not violations."""
         self._disk_faults.note_loss(name)
 
     def wipe(self, name: str) -> None:
@@ -684,7 +684,7 @@ class World:
 
     def forsake(self, name: str) -> None:
         """Lose a host and its disk permanently."""
-        self._disk_faults.forsake(name)
+        self._disk_faults.destroy_host(name)
 
     def lose_power(self, name: str, kept: int) -> int:
         """Cut the power, keeping only `kept` unsynced batches. Return the number lost."""
@@ -692,11 +692,11 @@ class World:
 
     def forget(self, name: str, space: int, skey: bytes) -> None:
         """Kill the node and silently remove one row from its disk."""
-        self._disk_faults.forget(name, space, skey)
+        self._disk_faults.drop_row(name, space, skey)
 
     def rot(self, name: str, space: int, skey: bytes, at: int, bits: int) -> None:
         """Corrupt one byte of a stored record."""
-        self._disk_faults.rot(name, space, skey, at, bits)
+        self._disk_faults.corrupt(name, space, skey, at, bits)
 
     def block(self, name: str, space: int, start: bytes, end: bytes | None, compacts: str) -> None:
         """Make a range of rows unreadable. See `Disk` for `compacts`."""
@@ -704,7 +704,7 @@ class World:
 
     def take_back(self, name: str, snapshot: Snapshot, told: bool) -> None:
         """Kill the node and roll its disk back. With `told`, it sees an unclean shutdown."""
-        self._disk_faults.take_back(name, snapshot, told)
+        self._disk_faults.roll_back(name, snapshot, told)
 
     # --- checkers ---------------------------------------------------------------------------------
 

@@ -74,9 +74,9 @@ from typing import NamedTuple
 from dynamo.sim.hardware.network import across, one_way
 
 PROCESSES = ("kill", "before", "after", "sending", "loop", "blackout", "pause", "freeze")
-SPLITS = ("split", "isolate", "halves", "majority", "third")
-CUTS = (*SPLITS, "ring", "bridge", "deaf", "mute", "oneway", "flap")
-LINKS = (*CUTS, "swizzle", "slow")
+SYMMETRIC_PARTITIONS = ("split", "isolate", "halves", "majority", "third")
+NETWORK_PARTITIONS = (*SYMMETRIC_PARTITIONS, "ring", "bridge", "deaf", "mute", "oneway", "flap")
+LINKS = (*NETWORK_PARTITIONS, "swizzle", "slow")
 DISKS = (
     "wipe",
     "torn",
@@ -180,7 +180,7 @@ def schedule(
         for_ms = 1 + int(longest_ms * rng.random() ** 2)
         groups: tuple[tuple[str, ...], ...] = ()
         hold = False
-        if kind in CUTS or kind == "swizzle":
+        if kind in NETWORK_PARTITIONS or kind == "swizzle":
             groups = _groups(rng, kind, host, hosts, clients)
             hold = rng.random() < (0.8 if kind == "swizzle" else 0.3)
         elif kind in ("fsync", "site"):

@@ -87,7 +87,7 @@ def _dropped(real: Real, roll: Roll) -> Real:
     return handle
 
 
-def _silence_comes_early(real: Real, roll: Roll) -> Real:
+def _early_replica_timeout(real: Real, roll: Roll) -> Real:
     """Time out replicas after 1 ms, which triggers fallbacks, retries and hedged reads."""
 
     def enter(self: Operations, op: Any, due_ms: int) -> None:
@@ -131,7 +131,7 @@ def _overloaded(real: Real, roll: Roll) -> Real:
     return admit
 
 
-def _asks_first(real: Real, roll: Roll) -> Real:
+def _put_id_lookup_first(real: Real, roll: Roll) -> Real:
     """A first attempt is treated as late, so its put id is looked up before it gets a dot."""
 
     def doubt(self: Writes, asked: m.Put, deadline_ms: int) -> m.Put:
@@ -154,7 +154,7 @@ def _actor_retired(real: Real, roll: Roll) -> Real:
     return mint
 
 
-def _owner_left_out(real: Real, roll: Roll) -> Real:
+def _one_replication_lost(real: Real, roll: Roll) -> Real:
     """One of a put's replication messages is lost."""
 
     def spread(self: Fanout, op: Any) -> None:
@@ -166,7 +166,7 @@ def _owner_left_out(real: Real, roll: Roll) -> Real:
     return spread
 
 
-def _copies_lost(real: Real, roll: Roll) -> Real:
+def _replications_lost(real: Real, roll: Roll) -> Real:
     """Each of a put's replication messages may be lost."""
 
     def spread(self: Fanout, op: Any) -> None:
@@ -196,7 +196,7 @@ def _batch_unpacked(real: Real, roll: Roll) -> Real:
     return lambda self, sender, batch: batch.rows if roll() else real(self, sender, batch)
 
 
-def _answer_lost(real: Real, roll: Roll) -> Real:
+def _response_lost(real: Real, roll: Roll) -> Real:
     """The response to a client is lost, so it retries or never learns the outcome."""
 
     def reply(self: Replies, client: Any, message: m.Message, *rest: Any) -> None:
@@ -240,7 +240,7 @@ def _suspected(real: Real, roll: Roll) -> Real:
     return heard
 
 
-def _partition_doubted(real: Real, roll: Roll) -> Real:
+def _partition_unsynced(real: Real, roll: Roll) -> Real:
     """A replica stops counting toward R for a partition, and must sync with the others."""
 
     def begin_step(self: Replica, now_ms: int) -> None:
@@ -278,7 +278,7 @@ def _delivery_unacknowledged(real: Real, roll: Roll) -> Real:
     return on_replicate_ok
 
 
-def _news_lost(real: Real, roll: Roll) -> Real:
+def _gossip_push_lost(real: Real, roll: Roll) -> Real:
     """Pushed cluster state is lost, but requested state is not."""
 
     def on_items(self: Gossip, sender: str, message: m.Items, sent_at_ms: int) -> None:
@@ -288,12 +288,12 @@ def _news_lost(real: Real, roll: Roll) -> Real:
     return on_items
 
 
-def _purge_beside_hints(real: Real, roll: Roll) -> Real:
+def _purge_despite_hints(real: Real, roll: Roll) -> Real:
     """Pending hints block only the purge of their own keys, as if a full disk had refused them."""
     return lambda self, partition: roll() or real(self, partition)
 
 
-def _tree_forgotten(real: Real, roll: Roll) -> Real:
+def _tree_discarded(real: Real, roll: Roll) -> Real:
     """Discard a partition's Merkle tree so that it must be rebuilt."""
 
     def begin_step(self: Replica, now_ms: int) -> None:
@@ -364,26 +364,26 @@ def _short_failback(real: int, roll: Roll) -> int:
     return 300
 
 
-_EARLY_BATCH_TIMER = Operations, "add_batch", _silence_comes_early
+_EARLY_BATCH_TIMER = Operations, "add_batch", _early_replica_timeout
 _ROWS_LOST = Batches, "_replicate", _rows_lost
 _BATCH_UNPACKED = Serving, "store_batch", _batch_unpacked
 
 POINTS: dict[str, Point] = {
     "silence comes early": Point(
-        Operations, "add", _silence_comes_early, 0.2, in_batches=_EARLY_BATCH_TIMER
+        Operations, "add", _early_replica_timeout, 0.2, in_batches=_EARLY_BATCH_TIMER
     ),
     "hedge at once": Point(Reads, "_hedge_ms", _hedge_at_once, 0.5),
     "hint refused": Point(Hints, "_is_over_limit", _hint_refused, 0.5),
     "whole object": Point(Serving, "on_fetch", _whole_object, 0.5),
     "overloaded": Point(Dispatch, "_admit", _overloaded, 0.05),
-    "asks first": Point(Writes, "_as_retry_if_late", _asks_first, 1.0),
+    "asks first": Point(Writes, "_as_retry_if_late", _put_id_lookup_first, 1.0),
     "actor retired": Point(Replica, "assign_dot", _actor_retired, 0.05, around="_overwrite_actor"),
-    "owner left out": Point(Fanout, "replicate", _owner_left_out, 0.3, in_batches=_ROWS_LOST),
-    "answer lost": Point(Replies, "reply", _answer_lost, 0.05),
+    "owner left out": Point(Fanout, "replicate", _one_replication_lost, 0.3, in_batches=_ROWS_LOST),
+    "answer lost": Point(Replies, "reply", _response_lost, 0.05),
     "repair first": Point(Reads, "start", _repair_first, 0.5),
     "repair lost": Point(Reads, "_repair", _repair_lost, 0.5),
     "suspected": Point(FailureDetector, "heard", _suspected, 0.02),
-    "arc doubted": Point(Replica, "begin_step", _partition_doubted, 0.005),
+    "arc doubted": Point(Replica, "begin_step", _partition_unsynced, 0.005),
     "register refused": Point(
         Routing, "reject_if_stale", _register_refused, 0.05, in_batches=_BATCH_UNPACKED
     ),
@@ -393,11 +393,11 @@ POINTS: dict[str, Point] = {
     "comparison lost": Point(ExchangeReplies, "on_roots", _dropped, 0.3),
     "page lost": Point(ExchangeReplies, "on_keys", _dropped, 0.3),
     "page answer lost": Point(WalkSchedule, "on_keys_are", _dropped, 0.2),
-    "purge beside hints": Point(HintDelivery, "is_refused", _purge_beside_hints, 1.0),
+    "purge beside hints": Point(HintDelivery, "is_refused", _purge_despite_hints, 1.0),
 }
 # These use their own generator, so that existing seeds stay unchanged.
 OF_TREES: dict[str, Point] = {
-    "tree forgotten": Point(Replica, "begin_step", _tree_forgotten, 0.01),
+    "tree forgotten": Point(Replica, "begin_step", _tree_discarded, 0.01),
     "trees grow slowly": Point(TreeRebuilder, "_slice", _slow_slice, 1.0),
     "leaves lost": Point(WalkSchedule, "on_leaves", _dropped, 0.3),
     "parents lost": Point(ExchangeReplies, "on_parents", _dropped, 0.3),
@@ -405,10 +405,10 @@ OF_TREES: dict[str, Point] = {
 # Reached only during ring changes, and so excluded from the points of ordinary seeds.
 OF_MOVES: dict[str, Point] = {
     "register lost": Point(Acceptor, "on_register", _dropped, 0.6),
-    "news lost": Point(Gossip, "on_items", _news_lost, 0.8),
+    "news lost": Point(Gossip, "on_items", _gossip_push_lost, 0.8),
     "promise lost": Point(Acceptor, "on_promise", _dropped, 0.3),
     "vote lost": Point(Acceptor, "on_vote", _dropped, 0.3),
-    "copies lost": Point(Fanout, "replicate", _copies_lost, 0.5, in_batches=_ROWS_LOST),
+    "copies lost": Point(Fanout, "replicate", _replications_lost, 0.5, in_batches=_ROWS_LOST),
     "offer lost": Point(RowHandover, "on_offer", _dropped, 0.9),
 }
 # Reached only when rows are purged.

@@ -66,22 +66,24 @@ class LossLimits:
 
     def _allows(self, name: str, rows: list[dict[str, None]], only: bytes | None = None) -> bool:
         """Whether a disk may lose rows, each of which the listed hosts have already lost."""
-        world, copies = self._world, self.copies(self._world.network.site_of(name))
+        world, replica_count = self._world, self.copies(self._world.network.site_of(name))
         # A running node that is replaced while it seems down is removed, which loses its copies.
         removed = [x for x in world.running if world.census.status(x) == REMOVED]
         self._lost.update(dict.fromkeys(removed))
         self.isolated.update(removed)
-        unseen = max(len(self._beside(name, {**self._lost, **hosts})) for hosts in (*rows, {}))
+        unseen = max(
+            len(self._in_same_site(name, {**self._lost, **hosts})) for hosts in (*rows, {})
+        )
         # After N was raised, writes that are still hints have only the earlier W disks.
-        w = resolve_level(0, world.config.w, min(copies, world.config.n))
+        w = resolve_level(0, world.config.w, min(replica_count, world.config.n))
         if unseen + 1 < (self._w or w):
             return True
-        if copies < 2 or world.clones.running:
+        if replica_count < 2 or world.clones.running:
             return False
         hosts = {x: host for x, host in world.hosts.items() if x == name or x not in self.isolated}
         return self._caught_up(name) and not only_copy(hosts, name, only)
 
-    def _beside(self, name: str, names: Iterable[str]) -> list[str]:
+    def _in_same_site(self, name: str, names: Iterable[str]) -> list[str]:
         """Return those of `names` that are in a host's site."""
         return self._world.network.in_site(self._world.network.site_of(name), names)
 
@@ -108,8 +110,8 @@ class LossLimits:
                 write.scope.sites > len(lost) and write.status == OK
             ):
                 continue
-            owners = world.table.owners(partition_of(write.key, world.config.partitions))
-            lists = [network.in_site(other, owners) for other in others]
+            replicas = world.table.owners(partition_of(write.key, world.config.partitions))
+            lists = [network.in_site(other, replicas) for other in others]
             if all(len(world.acks.holders(write, x)) < quorum(len(x)) for x in lists):
                 world.oracle.note_unsent(write)
                 world.mark("write lost with its site")
@@ -139,20 +141,20 @@ class LossLimits:
             and not node.components.loss_outcomes.view()["healing"]["arcs"]
             and not node.components.loss_outcomes.view()["gone"]["arcs"]
             and not hosts[other].disk.still_rotten()
-            for other in self._beside(name, touched)
+            for other in self._in_same_site(name, touched)
         )
 
     # --- undetectable losses ----------------------------------------------------------------------
 
     def _one_replica_reads(self, name: str) -> bool:
         """Return whether a single replica, possibly the one that lost data, can serve a read."""
-        copies = self.copies(self._world.network.site_of(name))
-        return (self._world.config.r or quorum(copies)) < 2
+        replica_count = self.copies(self._world.network.site_of(name))
+        return (self._world.config.r or quorum(replica_count)) < 2
 
     def _one_replica_suffices(self, name: str) -> bool:
         """Like `_one_replica_reads`, or W is all replicas, so a client can safely read with R=1."""
-        copies = self.copies(self._world.network.site_of(name))
-        return self._one_replica_reads(name) or (self._world.config.w or quorum(copies)) >= copies
+        n = self.copies(self._world.network.site_of(name))
+        return self._one_replica_reads(name) or (self._world.config.w or quorum(n)) >= n
 
     def may_forget(self, name: str, space: int, storage_key: bytes) -> bool:
         """Return whether a row may vanish, which requires all other replicas to hold it.

@@ -16,7 +16,14 @@ from dynamo.core.base.spaces import DUE, HINTS, IDS, OBJECTS
 from dynamo.core.node import Node
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.sim.cluster.world import World
-from dynamo.sim.failures.faults import CUTS, KINDS, ON_REQUEST, PARTIAL, Fault, links_of
+from dynamo.sim.failures.faults import (
+    KINDS,
+    NETWORK_PARTITIONS,
+    ON_REQUEST,
+    PARTIAL,
+    Fault,
+    links_of,
+)
 from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.hardware.machine import AFTER_COMMIT, BEFORE_COMMIT, WHILE_SENDING, Disk, Snapshot
 from dynamo.sim.hardware.network import NetworkConditions, across
@@ -24,15 +31,16 @@ from dynamo.sim.hardware.network import NetworkConditions, across
 CRASH_POINTS = {"before": BEFORE_COMMIT, "after": AFTER_COMMIT, "sending": WHILE_SENDING}
 CLEAN_SHUTDOWN_EVERY = 4  # one in this many kills is a clean shutdown
 CLONE_MS = 1_500
-ALONE_MS = 1_200  # longer than a starting node waits for its peers
+CLONE_ISOLATION_MS = 1_200  # longer than a starting node waits for its peers
 DELAYED_MS = 200  # the longest delay in the fault "disorder"
 CORRUPT_TRIES = 8  # records examined to find one that may be corrupted
 BLOCK_ROWS = (1, 3, 10, 40)  # maximum rows in one block
 
 
 class Nemesis:
-    """Injects faults into a world. With `singly`, only one process at a time is down or doomed.
+    """Injects faults into a world.
 
+    With `singly`, only one process at a time is down or about to crash.
     `w` is the minimum number of disks that hold an acknowledged write, which limits data loss.
     With 0, it follows the current replica lists.
     """
@@ -47,34 +55,34 @@ class Nemesis:
         self._outage_ends_ms = 0  # of the last fault "restart"
         self.injected = dict.fromkeys((*KINDS, *ON_REQUEST), 0)
         self._handlers: dict[str, Callable[[Fault], bool]] = {
-            **dict.fromkeys(CUTS, self._cut),
+            **dict.fromkeys(NETWORK_PARTITIONS, self._partition_network),
             **dict.fromkeys(CRASH_POINTS, self._crash_in_step),
             **dict.fromkeys(PARTIAL, self._impair),
             "stall": self._stall,
             "disorder": self._disorder,
             "drain": self._drain,
             "flap": self._flap,
-            "swizzle": self._swizzle,
-            "site": self._cut_off_site,
-            "rack": lambda fault: not self.injected["rack"] and self._cut(fault),
+            "swizzle": self._stall_links_in_turn,
+            "site": self._isolate_site,
+            "rack": lambda fault: not self.injected["rack"] and self._partition_network(fault),
             "slow": self._slow,
             "kill": self._kill,
             "outage": self._outage,
             "restart": self._restart_in_outage,
-            "loop": self._loop,
-            "blackout": self._blackout,
+            "loop": self._crash_loop,
+            "blackout": self._crash_all,
             "pause": self._pause,
             "freeze": self._pause,
             "wipe": self._wipe,
             "torn": self._copy,
             "restore": self._copy,
             "relapse": self._copy,
-            "power": self._power,
-            "forget": self._forget,
+            "power": self._lose_power,
+            "forget": self._drop_row,
             "rot": self._corrupt,
             "block": self._block,
-            "unreadable": self._arm,
-            "fsync": self._arm,
+            "unreadable": self._fail_next_io,
+            "fsync": self._fail_next_io,
             "full": self._full,
             "skew": self._skew,
             "strobe": self._strobe,
@@ -114,7 +122,7 @@ class Nemesis:
 
     # --- links ------------------------------------------------------------------------------------
 
-    def _cut(self, fault: Fault) -> bool:
+    def _partition_network(self, fault: Fault) -> bool:
         links = links_of(fault.kind, fault.groups)
         if not links:
             return False
@@ -122,7 +130,7 @@ class Nemesis:
         self._later(fault.for_ms, self._restore_links, links, fault.hold)
         return True
 
-    def _cut_off_site(self, fault: Fault) -> bool:
+    def _isolate_site(self, fault: Fault) -> bool:
         """The site must serve from the first moment, so this is not noted as a change (I13)."""
         network = self._world.network
         inside = network.in_site(network.site_of(fault.host), network.sites)
@@ -149,13 +157,13 @@ class Nemesis:
             )
         return True
 
-    def _swizzle(self, fault: Fault) -> bool:
+    def _stall_links_in_turn(self, fault: Fault) -> bool:
         """Stall the links of several hosts one by one, then resume them in another order."""
         stopping, opening = fault.groups
         world = self._world
-        everybody = [*world.hosts, *world.clients]
+        endpoints = [*world.hosts, *world.clients]
         links = {
-            name: across([(name,), [other for other in everybody if other != name]])
+            name: across([(name,), [other for other in endpoints if other != name]])
             for name in stopping
         }
         step_ms = max(1, fault.for_ms // (2 * len(stopping)))
@@ -291,22 +299,22 @@ class Nemesis:
                 self._kill(Fault(0, fault.kind, name, fault.for_ms))
         return True
 
-    def _loop(self, fault: Fault) -> bool:
+    def _crash_loop(self, fault: Fault) -> bool:
         """Crash the process at a random point in each round, and restart it with the next."""
         if not self._up(fault.host):
             return False
         rng = self._rng(fault)
         for at_ms in range(0, fault.for_ms, fault.amount_ms):
             self._later(at_ms, self._world.start, fault.host)
-            life_ms = rng.randrange(fault.amount_ms)
-            self._later(at_ms + life_ms, self._die_within, fault, fault.amount_ms - life_ms)
+            uptime_ms = rng.randrange(fault.amount_ms)
+            self._later(at_ms + uptime_ms, self._crash_within, fault, fault.amount_ms - uptime_ms)
         return True
 
-    def _die_within(self, fault: Fault, down_ms: int) -> None:
+    def _crash_within(self, fault: Fault, down_ms: int) -> None:
         if self._kill(fault._replace(for_ms=down_ms)):
             self._world.mark("died again and again")
 
-    def _blackout(self, fault: Fault) -> bool:
+    def _crash_all(self, fault: Fault) -> bool:
         for name in self._world.hosts:
             self._kill(fault._replace(host=name))
         return True
@@ -357,12 +365,17 @@ class Nemesis:
         world.mark(f"disk taken back by {fault.kind}")
         down_ms = 1 + fault.for_ms // 4
         world.at(world.now_ms + down_ms, world.start, fault.host)
-        if any(self.injected[kind] for kind in CUTS) and self._rng(fault).randrange(2):
+        was_partitioned = any(self.injected[kind] for kind in NETWORK_PARTITIONS)
+        if was_partitioned and self._rng(fault).randrange(2):
             others = tuple(name for name in world.hosts if name != fault.host)
-            self._cut(Fault(0, "isolate", fault.host, down_ms + ALONE_MS, ((fault.host,), others)))
+            self._partition_network(
+                Fault(
+                    0, "isolate", fault.host, down_ms + CLONE_ISOLATION_MS, ((fault.host,), others)
+                )
+            )
             world.mark("old disk starts alone")
 
-    def _power(self, fault: Fault) -> bool:
+    def _lose_power(self, fault: Fault) -> bool:
         """Cut the host's power, losing its unsynced writes."""
         world = self._world
         disk = world.hosts[fault.host].disk
@@ -375,7 +388,7 @@ class Nemesis:
         world.at(world.now_ms + fault.for_ms, world.start, fault.host)
         return True
 
-    def _forget(self, fault: Fault) -> bool:
+    def _drop_row(self, fault: Fault) -> bool:
         world = self._world
         if not self._up(fault.host):
             return False
@@ -438,7 +451,7 @@ class Nemesis:
                 return space, storage_key
         return None
 
-    def _arm(self, fault: Fault) -> bool:
+    def _fail_next_io(self, fault: Fault) -> bool:
         """Make the disk fail at the next row read, or at the next sync."""
         if not self._up(fault.host):
             return False

@@ -121,11 +121,11 @@ class Network:
                 counts["held"] += 1
                 self._held.setdefault(link, []).append(frame)
                 return []
-        weather, draw = self._conditions, self._rng.random
+        conditions, draw = self._conditions, self._rng.random
         deliveries: list[Delivery] = []
-        if again and weather.replay and draw() < weather.replay:
+        if again and conditions.replay and draw() < conditions.replay:
             deliveries += self._replay(now_ms, source, target, frame)
-        if weather.loss and draw() < weather.loss:
+        if conditions.loss and draw() < conditions.loss:
             counts["lost"] += 1
             return deliveries
         if self.losses and draw() < self.losses.get(source, 0) + self.losses.get(target, 0):
@@ -136,12 +136,12 @@ class Network:
             if now_ms < 0:
                 counts["lost"] += 1
                 return deliveries
-        if weather.corrupt:
+        if conditions.corrupt:
             frame = Frame(*frame)  # callers may pass a plain tuple
-            if type(frame.body) is bytes and draw() < weather.corrupt:
+            if type(frame.body) is bytes and draw() < conditions.corrupt:
                 frame = self._corrupted(frame)
         deliveries.append((now_ms + self._delay_ms(source, target), source, target, frame))
-        if again and weather.double and draw() < weather.double:
+        if again and conditions.double and draw() < conditions.double:
             counts["doubled"] += 1
             deliveries.append((now_ms + self._delay_ms(source, target), source, target, frame))
         return deliveries
@@ -209,17 +209,17 @@ class Network:
         return [(now_ms + self._delay_ms(old_source, old_target), old_source, old_target, old)]
 
     def _delay_ms(self, source: str, target: str) -> int:
-        weather, draw = self._conditions, self._rng.random
-        delay, jitter_ms = weather.delay_ms, weather.jitter_ms
+        conditions, draw = self._conditions, self._rng.random
+        delay, jitter_ms = conditions.delay_ms, conditions.jitter_ms
         if jitter_ms:
-            if weather.shape == "even":
+            if conditions.shape == "even":
                 delay += int(draw() * (jitter_ms + 1))
-            elif weather.shape == "tail":
+            elif conditions.shape == "tail":
                 delay += min(int(jitter_ms * (self._rng.paretovariate(TAIL) - 1)), TAIL_MS_MAX)
             else:
                 delay += jitter_ms
-        if weather.straggle and draw() < weather.straggle:
-            delay += int(draw() * weather.straggle_ms)
+        if conditions.straggle and draw() < conditions.straggle:
+            delay += int(draw() * conditions.straggle_ms)
         if self._slow_ms:
             delay += self._slow_ms.get(source, 0) + self._slow_ms.get(target, 0)
             delay += self._slow_ms.get((source, target), 0)
@@ -286,10 +286,10 @@ class Network:
 
     def is_clear(self) -> bool:
         """Whether no frame is lost, corrupted or much later than others."""
-        weather = self.weather
-        rates = weather.loss + weather.straggle + weather.corrupt
+        conditions = self.weather
+        rates = conditions.loss + conditions.straggle + conditions.corrupt
         is_impaired = self._slow_ms or self.losses or self.bandwidths
-        return not rates and weather.shape != "tail" and not is_impaired
+        return not rates and conditions.shape != "tail" and not is_impaired
 
     def slow(self, name: str | tuple[str, str], extra_ms: int) -> None:
         """Delay every frame from and to an endpoint, or from one to another; 0 ends it."""

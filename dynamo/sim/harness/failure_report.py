@@ -19,7 +19,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
 from dynamo.sim.runs.application_ring import SimulatedCluster
 from dynamo.sim.runs.timeline import tell
-from dynamo.sim.runs.timeline_text import KNOWN, NAMES, fault_in_words
+from dynamo.sim.runs.timeline_text import KNOWN, NAMES, describe_fault
 
 HEAD = "dynamo: "
 SHOWN_EVENTS = {
@@ -29,7 +29,7 @@ SHOWN_EVENTS = {
     "wiped": "lost its disk",
     "taken back": "was restored from an old disk image",
 }
-WIDEST = 110
+WIDTH_MAX = 110
 MESSAGE_LINES = 25
 
 _coder = Coder("auto")
@@ -119,8 +119,8 @@ def _ended(name: str, op: Op) -> str:
         return f"{name}: get -> {shown}"
     if isinstance(op.response, m.Conflict):
         return f"{name}: {what} -> conflicts with {' and '.join(map(repr, values))}"
-    beside = f", with the siblings {' and '.join(map(repr, values))}" if values else ""
-    return f"{name}: {what} -> ok{beside}"
+    suffix = f", with the siblings {' and '.join(map(repr, values))}" if values else ""
+    return f"{name}: {what} -> ok{suffix}"
 
 
 def _event(rest: list[Any]) -> str:
@@ -128,7 +128,7 @@ def _event(rest: list[Any]) -> str:
     if what != "fault":
         return f"     {more[0]} {SHOWN_EVENTS[what]}"
     if len(more) >= 6:  # a fault that the seed has drawn
-        return f"     {fault_in_words(what, more)[1]}"
+        return f"     {describe_fault(what, more)[1]}"
     kind, host, _, groups = (*more, 0, 0, 0)[:4]
     return f"     {kind} {_sides(groups) if groups else host or ''}".rstrip()
 
@@ -138,4 +138,4 @@ def _sides(groups: Any) -> str:
 
 
 def _short(text: str) -> str:
-    return text if len(text) <= WIDEST else text[: WIDEST - 3] + "..."
+    return text if len(text) <= WIDTH_MAX else text[: WIDTH_MAX - 3] + "..."

@@ -145,7 +145,9 @@ class ChangeableCluster(SimulatedCluster):
             if not node.cluster.closed and self.world.census.inside(name)
             if name not in removed and self.world.network.sites.get(name) not in removed
         }
-        sides = [{b: serving[b] for b in serving if not self._is_cut(a, b)} for a in serving]
+        sides = [
+            {b: serving[b] for b in serving if not self._is_partitioned(a, b)} for a in serving
+        ]
         return max(sides, key=len, default={})
 
     def _blocker(self, task: str, changes: list[Mapping[str, Any]]) -> str:

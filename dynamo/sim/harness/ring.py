@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from dynamo.client.api.blocking import Client
     from dynamo.sim.harness.event_loop import VirtualLoop
 
-STORY_LINES = 60
+TIMELINE_LINES = 60
 
 
 class Ring(ImpairableCluster, Clock):
@@ -196,7 +196,7 @@ class Ring(ImpairableCluster, Clock):
     def _client(self, name: str, via: str | None, options: dict[str, Any]) -> VirtualClient:
         resolved, merge, codec = self._resolve(via, options)
         return VirtualClient(
-            _RingTransport(self, self._line(name, resolved)), resolved, merge, codec
+            _RingTransport(self, self._new_caller(name, resolved)), resolved, merge, codec
         )
 
     def async_client(self, via: str | None = None, **options: Any) -> AsyncClient:
@@ -208,7 +208,7 @@ class Ring(ImpairableCluster, Clock):
     ) -> VirtualAsyncClient:
         resolved, merge, codec = self._resolve(via, options)
         return VirtualAsyncClient(
-            _RingTransport(self, self._line(name, resolved)), resolved, merge, codec
+            _RingTransport(self, self._new_caller(name, resolved)), resolved, merge, codec
         )
 
     def _resolve(self, via: str | None, given: dict[str, Any]) -> tuple[Options, Any, Any]:
@@ -220,7 +220,7 @@ class Ring(ImpairableCluster, Clock):
         seeds = ",".join(self.world.addresses)
         return resolve(f"dynamo://{seeds}", {}, options), merge, codec
 
-    def _line(self, name: str, options: Options) -> LoggingCaller:
+    def _new_caller(self, name: str, options: Options) -> LoggingCaller:
         # Node names are taken too. Clients with the same name are numbered.
         unique, number = name, self._names.get(name, 0)
         while unique in self._names or unique == "kv" or unique in self.world.hosts:
@@ -256,7 +256,10 @@ class Ring(ImpairableCluster, Clock):
         scheduler = TurnScheduler(
             random.Random(f"{self.seed}/turns/{self.world.now_ms}"), self.world.turn
         )
-        calls = [(name, self._act(name, function, options)) for name, function in _named(functions)]
+        calls = [
+            (name, self._actor_body(name, function, options))
+            for name, function in _named(functions)
+        ]
         self._scheduler = scheduler
         try:
             return scheduler.run(calls)
@@ -264,7 +267,7 @@ class Ring(ImpairableCluster, Clock):
             self._scheduler = None
             self._busy.release()
 
-    def _act(
+    def _actor_body(
         self, name: str, function: Callable[[Client], Any], options: dict[str, Any]
     ) -> Callable[[], Any]:
         pause = self._rng.randrange(20) / 1000
@@ -306,7 +309,7 @@ class Ring(ImpairableCluster, Clock):
 
     # --- failures ---------------------------------------------------------------------------------
 
-    def story(self, key: str | bytes, bucket: str = "default", last: int = STORY_LINES) -> str:
+    def story(self, key: str | bytes, bucket: str = "default", last: int = TIMELINE_LINES) -> str:
         """Return the `last` events of a key in `bucket`: calls, faults and messages of nodes."""
         return failure_report.of_key(self, failure_report.full(bucket, key), last)
 
@@ -318,7 +321,7 @@ class Ring(ImpairableCluster, Clock):
         error.add_note(f"{failure_report.HEAD}{self!r}   {again}")
         key = failure_report.subject(self, error)
         if key:
-            error.add_note(failure_report.of_key(self, key, STORY_LINES))
+            error.add_note(failure_report.of_key(self, key, TIMELINE_LINES))
 
 
 class _RingTransport:

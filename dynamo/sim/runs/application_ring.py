@@ -121,8 +121,10 @@ def plan(faults: str | Sequence[str]) -> FaultPlan:
     for kind in kinds:
         if kind not in (*_KINDS, "site"):
             close = get_close_matches(str(kind), _KINDS, 1)
-            guess = f"; did you mean {close[0]!r}?" if close else "."
-            raise ConfigurationError(f"no fault {kind!r}{guess} Kinds are: {', '.join(_KINDS)}")
+            suggestion = f"; did you mean {close[0]!r}?" if close else "."
+            raise ConfigurationError(
+                f"no fault {kind!r}{suggestion} Kinds are: {', '.join(_KINDS)}"
+            )
     return FaultPlan(kinds, 120, 1_000, CALM)
 
 
@@ -149,8 +151,10 @@ def _config(nodes: int, settings: dict[str, Any]) -> Config:
     for name in settings:
         if name not in _NAMES:
             close = get_close_matches(name, _NAMES, 1)
-            guess = f"; did you mean {close[0]!r}?" if close else f". Known: {', '.join(_NAMES)}"
-            raise ConfigurationError(f"unknown option {name!r}{guess}")
+            suggestion = (
+                f"; did you mean {close[0]!r}?" if close else f". Known: {', '.join(_NAMES)}"
+            )
+            raise ConfigurationError(f"unknown option {name!r}{suggestion}")
     try:
         config = Config(**{**SETTINGS, **settings})
     except ValueError as error:
@@ -327,9 +331,9 @@ class SimulatedCluster:
         self.calls: list[tuple[int, str, Op, bool]] = []  # time, client, operation, finished
         self._plan = plan(faults)
         self._rng = random.Random(f"{seed}/stage")
-        self._cut: list[tuple[str, str]] = []
+        self._blocked_links: list[tuple[str, str]] = []
         self._group_of: dict[str, int] = {}  # node -> its set in `partition`
-        self._cut_sites: list[str] = []
+        self._isolated_sites: list[str] = []
         self._injecting = False
         self._is_open = False
         self._layout = f"nodes={len(site_of)}" if sites is None else f"sites={sites}, rtt={rtt}"
@@ -421,7 +425,7 @@ class SimulatedCluster:
         """Stop and revert the generated faults. Faults that the test injected remain."""
         if self._injecting:
             self._injecting = False
-            self._cut = []
+            self._blocked_links = []
             self._nemesis.stop()
             self.world.record("fault", "no drawn faults from here on")
             self.world.network.weather = CALM
@@ -505,7 +509,7 @@ class SimulatedCluster:
         return node.ready and all(
             seen.get(other) == "up" and peer.detector.states().get(name) == "up"
             for other, peer in self._responsive().items()
-            if other != name and not self._is_cut(name, other)
+            if other != name and not self._is_partitioned(name, other)
         )
 
     # --- partitions -------------------------------------------------------------------------------
@@ -525,7 +529,7 @@ class SimulatedCluster:
         groups: dict[int, list[str]] = {}
         for name in self.nodes:
             groups.setdefault(group_of.get(name, -1), []).append(name)
-        self._mend()
+        self._restore_links()
         self._group_of = group_of
         self._update_links()
         self.world.record("fault", "partition", "", 0, list(groups.values()))
@@ -533,19 +537,19 @@ class SimulatedCluster:
     def cut_off(self, site: str) -> None:
         """Disconnect a site, with its clients, from all other sites until `heal`."""
         self._nodes_of(site)
-        self._cut_sites.append(site)
+        self._isolated_sites.append(site)
         self._update_links()
         self.world.record("fault", "cut off", site)
 
     def heal(self) -> None:
         """Heal the network partition, and stop and revert all generated faults."""
         self.calm()
-        self._mend()
+        self._restore_links()
 
-    def _mend(self) -> None:
-        if self._cut:
+    def _restore_links(self) -> None:
+        if self._blocked_links:
             self.world.record("fault", "the partition is healed")
-        self._group_of, self._cut_sites = {}, []
+        self._group_of, self._isolated_sites = {}, []
         self._update_links()
 
     def _place(self, names: Iterable[str], site: str | None) -> None:
@@ -554,17 +558,24 @@ class SimulatedCluster:
             self.world.network.sites.update(dict.fromkeys(names, site))
         self._update_links()
 
-    def _is_cut(self, name: str, node: str) -> bool:
+    def _is_partitioned(self, name: str, node: str) -> bool:
         """Whether the test has separated a node or client from a node."""
-        here, there = map(self.world.network.sites.get, (name, node))
-        if here != there and (here in self._cut_sites or there in self._cut_sites):
+        own_site, node_site = map(self.world.network.sites.get, (name, node))
+        if own_site != node_site and (
+            own_site in self._isolated_sites or node_site in self._isolated_sites
+        ):
             return True
         return name in self.world.hosts and self._group_of.get(name) != self._group_of.get(node)
 
     def _update_links(self) -> None:
-        world, earlier = self.world, self._cut
-        ends = [*world.hosts, *world.clients] if self._cut_sites or self._group_of else []
-        pairs = [(name, node) for name in ends for node in world.hosts if self._is_cut(name, node)]
-        self._cut = [*pairs, *((node, name) for name, node in pairs)]
-        world.network.cut(self._cut, False)
+        world, earlier = self.world, self._blocked_links
+        ends = [*world.hosts, *world.clients] if self._isolated_sites or self._group_of else []
+        pairs = [
+            (name, node)
+            for name in ends
+            for node in world.hosts
+            if self._is_partitioned(name, node)
+        ]
+        self._blocked_links = [*pairs, *((node, name) for name, node in pairs)]
+        world.network.cut(self._blocked_links, False)
         world.post(world.network.mend(world.now_ms, earlier, False))

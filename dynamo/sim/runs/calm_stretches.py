@@ -21,7 +21,7 @@ from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import (
     BATCH_FAULTS,
     BEFORE_BATCH,
-    CUTS,
+    NETWORK_PARTITIONS,
     PARTIAL,
     RING_CHANGE,
     Fault,
@@ -162,6 +162,10 @@ class CalmStretches:
 
     def _fault(self, stretch: Stretch, name: str) -> Fault:
         world, kind = self._world, stretch.kind
-        groups = ((name,), tuple(x for x in world.hosts if x != name)) if kind in CUTS else ()
+        groups = (
+            ((name,), tuple(x for x in world.hosts if x != name))
+            if kind in NETWORK_PARTITIONS
+            else ()
+        )
         amount_ms = PARTIAL[kind][-1] if kind in PARTIAL else 0
         return Fault(world.now_ms, kind, name, stretch.for_ms, groups, stretch.hold, amount_ms)

@@ -85,7 +85,7 @@ class Drill:
         world.heal()
         if not self._poll(self._limit_ms, until_recovered=True):
             sentence = self._health(self._survey()).sentence
-            self._accuse("I31", f"a healed ring reports: {sentence}", partitions=())
+            self._report_violation("I31", f"a healed ring reports: {sentence}", partitions=())
 
     def _inject_fault(self) -> None:
         world, network = self._world, self._world.network
@@ -175,14 +175,16 @@ class Drill:
         for call, claim in claims.items():
             if claim != results[call]:
                 text = f"{call} is predicted to {'succeed' if claim else 'fail'}"
-                self._accuse("I29", text, [call.partition])
+                self._report_violation("I29", text, [call.partition])
         is_served = all(results.values())
         if ALL_SERVED in health.sentence and not is_served:
-            self._accuse("I29", f"calls fail, but health reports: {health.sentence}")
+            self._report_violation("I29", f"calls fail, but health reports: {health.sentence}")
         is_complete = self._ring.partitions <= PARTITIONS_MAX
         if is_complete and is_served == (health.level == CRITICAL):
             outcome = "all calls succeed" if is_served else "calls fail"
-            self._accuse("I29", f"{outcome}, but health is {health.level}: {health.sentence}")
+            self._report_violation(
+                "I29", f"{outcome}, but health is {health.level}: {health.sentence}"
+            )
 
     def _check_stop_guard(self, name: str) -> None:
         """Stop a node. The guard must have refused exactly if that makes calls fail."""
@@ -198,10 +200,10 @@ class Drill:
         if name not in survey.replies or survey.unsynced() != self._survey().unsynced():
             return
         self._world.kill(name)
-        owners = self._ring.owners
+        replicas = self._ring.owners
         self._poll(settle_ms(self._world.config))
-        if self._ring.owners != owners:
-            return  # the guard judged another ring
+        if self._ring.owners != replicas:
+            return  # the guard evaluated another ring
         broken = [call for call, is_ok in self._call(working).items() if not is_ok]
         unsynced_before = {x: ids for x, ids in survey.unsynced().items() if x != name}
         if refusal and unsynced_before != self._survey().unsynced():
@@ -209,9 +211,11 @@ class Drill:
         self._world.mark("unsafe stop checked" if refusal else "safe stop checked")
         if broken and not refusal:
             text = f"{name} is reported safe to stop, but then {broken[0]} fails"
-            self._accuse("I30", text, [broken[0].partition])
+            self._report_violation("I30", text, [broken[0].partition])
         elif refusal and not broken and self._ring.partitions <= PARTITIONS_MAX:
-            self._accuse("I30", f"no call fails without {name}, but the guard says: {refusal}")
+            self._report_violation(
+                "I30", f"no call fails without {name}, but the guard says: {refusal}"
+            )
 
     def _poll(self, for_ms: int, until_recovered: bool = False) -> bool:
         """Check the claims about replicas as time passes. Return whether it ended early."""
@@ -225,8 +229,8 @@ class Drill:
             self._check_replicas(health.level == HEALTHY, lag_reports.combined(survey.replies))
             # Quarantined and lost keys remain findings until an operator acts.
             is_corrupt = any(reply["corrupt"] for reply in survey.replies.values())
-            is_lasting = is_corrupt or survey.set_aside or permanent_losses(survey)
-            if until_recovered and (health.level == HEALTHY or is_lasting):
+            is_permanent = is_corrupt or survey.set_aside or permanent_losses(survey)
+            if until_recovered and (health.level == HEALTHY or is_permanent):
                 return True
         return False
 
@@ -239,17 +243,21 @@ class Drill:
             holders = [x for x in replicas if world.hosts[x].disk.peek(OBJECTS, row)]
             text = f"{key!r}, written in {site or 'the ring'} at {at_ms}, is only on {holders}"
             if is_healthy and holders and age_ms > CALL_MS and len(holders) < len(replicas):
-                self._accuse("I31", f"the ring is reported healthy, but {text}", [partition])
+                self._report_violation(
+                    "I31", f"the ring is reported healthy, but {text}", [partition]
+                )
             for (source, target), bound_ms in bounds.items():
-                there, wanted = (world.network.in_site(target, x) for x in (holders, replicas))
+                holding, wanted = (world.network.in_site(target, x) for x in (holders, replicas))
                 is_due = (
                     source == site and age_ms > bound_ms and world.network.in_site(site, holders)
                 )
-                if is_due and len(there) < quorum(len(wanted)):
+                if is_due and len(holding) < quorum(len(wanted)):
                     claim = f"the lag to {target} is {bound_ms} ms"
-                    self._accuse("I26", f"{claim}, but {text}", [partition])
+                    self._report_violation("I26", f"{claim}, but {text}", [partition])
 
-    def _accuse(self, number: str, text: str, partitions: Sequence[int] | None = None) -> None:
+    def _report_violation(
+        self, number: str, text: str, partitions: Sequence[int] | None = None
+    ) -> None:
         """Report a wrong claim about these partitions, or about all, unless one is moving."""
         partitions = range(self._ring.partitions) if partitions is None else partitions
         if not any(map(self._is_moving, partitions)):

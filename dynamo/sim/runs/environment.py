@@ -156,12 +156,12 @@ def faults(*kinds: str) -> Change:
 
 
 def unreliable_network(scenario: Draw, rng: random.Random) -> Draw:
-    weather = scenario.weather
-    while weather.loss + weather.double + weather.straggle + weather.replay == 0:
-        weather = network(rng)
+    conditions = scenario.weather
+    while conditions.loss + conditions.double + conditions.straggle + conditions.replay == 0:
+        conditions = network(rng)
     corrupt = rng.choice((0.0, 0.001, 0.01)) if scenario.encode else 0.0
-    delay_ms = max(weather.delay_ms, scenario.weather.delay_ms)
-    return replace(scenario, weather=replace(weather, delay_ms=delay_ms, corrupt=corrupt))
+    delay_ms = max(conditions.delay_ms, scenario.weather.delay_ms)
+    return replace(scenario, weather=replace(conditions, delay_ms=delay_ms, corrupt=corrupt))
 
 
 def wrong_clock(scenario: Draw, rng: random.Random) -> Draw:

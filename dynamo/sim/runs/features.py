@@ -12,7 +12,7 @@ from itertools import combinations
 from typing import NamedTuple
 
 from dynamo.sim.cluster.world import WALL_SPREAD_MS
-from dynamo.sim.failures.faults import CLOCKS, CUTS
+from dynamo.sim.failures.faults import CLOCKS, NETWORK_PARTITIONS
 from dynamo.sim.runs import calm_stretches, workloads
 from dynamo.sim.runs import environment as env
 from dynamo.sim.runs import operator_steps as steps
@@ -219,7 +219,7 @@ FAULTS = {
     ),
     "lagging nodes": _feature(env.faults("lag"), _SCRIPTS, seen="fault lag", chance=0.25),
     "thin links": _faults("thin", chance=0.25),
-    "network partitions": _faults(*CUTS, chance=0.5),
+    "network partitions": _faults(*NETWORK_PARTITIONS, chance=0.5),
     "site partitions": _faults("site", chance=0.6, needs="sites"),
     "isolated clients": _feature(env.faults("rack"), steps.spare_node, seen="fault rack"),
     "disk loss": _faults("wipe", "torn", "power", "relapse"),

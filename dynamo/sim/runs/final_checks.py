@@ -229,7 +229,7 @@ def _check_key(
                 key, [(each.name, each.answers[key]) for each in readers if key in each.answers]
             )
             return
-    owners = world.table.owners(ring.partition_of(key, world.config.partitions))
+    replicas = world.table.owners(ring.partition_of(key, world.config.partitions))
     views: dict[str, list[str]] = {}
     stored: dict[str, list[str]] = {}
     held: dict[str, None] = {}
@@ -237,8 +237,8 @@ def _check_key(
     set_elements: dict[str, None] = {}  # elements of a set
     superseded: dict[bytes, None] = {}
     if any(write.attempts > 1 or write.anew for write in oracle.writes_of(key)):
-        superseded = superseded_at(owners)
-    for name in owners:
+        superseded = superseded_at(replicas)
+    for name in replicas:
         record = rows.get(name, {}).get(storage_key)
         if record is None or not intact(storage_key, record):
             continue
@@ -259,7 +259,7 @@ def _check_key(
             continue
         answer = reader.answers[key]
         uids = views[reader.name] = oracle.payloads(key, answer, f"to {reader.name} at rest")
-        if reader.node in owners:
+        if reader.node in replicas:
             _check_expiry(world, key, uids, ends, reader.node, ring_ms[reader.node] - CLOCKS_OFF_MS)
         if key.startswith(SET_PREFIX):
             for _, payload, *_ in answer:
@@ -269,9 +269,9 @@ def _check_key(
         oracle.set_read(key, set_elements, world.now_ms + 1, world.now_ms)
 
 
-def _superseded_ids(world: World, owners: tuple[str, ...]) -> dict[bytes, None]:
+def _superseded_ids(world: World, replicas: tuple[str, ...]) -> dict[bytes, None]:
     """Return the superseded put ids that any of these replicas remembers."""
-    nodes = [world.hosts[name].node for name in owners]
+    nodes = [world.hosts[name].node for name in replicas]
     return {
         put_id: None for node in nodes if node is not None for put_id in node.replica.superseded_ids
     }
@@ -304,9 +304,9 @@ def _check_rows(world: World, rows: Rows) -> None:
                 oracle.accuse(
                     "I14", key, f"the row on {name} is still corrupt at rest, after a read"
                 )
-            owners = owned[str(partition_of_storage_key(storage_key))]
-            if name in owners:
-                owners[name][key] = record
+            replicas = owned[str(partition_of_storage_key(storage_key))]
+            if name in replicas:
+                replicas[name][key] = record
             elif world.census.status(name) < LEFT:  # a removed node keeps its rows
                 strays.setdefault(name, []).append(key)
     oracle.rows_at_rest(owned)

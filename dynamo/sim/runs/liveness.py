@@ -80,27 +80,27 @@ class LivenessPhase:
     def _can_spare(self, name: str) -> bool:
         world = self._world
         core = [other for other in self.core if other != name]
-        owners_of, network = world.table.owners, world.network
+        replicas_of, network = world.table.owners, world.network
         return bool(core) and all(
-            self._is_served(partition, network.in_site(site, owners_of(partition)), core)
+            self._is_served(partition, network.in_site(site, replicas_of(partition)), core)
             for site in dict.fromkeys(map(network.site_of, world.census.owners))
             for partition in range(world.config.partitions)
         )
 
-    def _is_served(self, partition: int, owners: list[str], core: list[str]) -> bool:
+    def _is_served(self, partition: int, replicas: list[str], core: list[str]) -> bool:
         # An unsynced replica counts in no read, and needs enough synced replicas to become synced
         # (X1). The core must include those too.
         config = self._world.config
-        r, w = config.r or quorum(len(owners)), config.w or quorum(len(owners))
-        needed = min(max(r, len(owners) - w + 1), len(owners) - 1)
-        there = [name for name in owners if name in core]
+        r, w = config.r or quorum(len(replicas)), config.w or quorum(len(replicas))
+        needed = min(max(r, len(replicas) - w + 1), len(replicas) - 1)
+        healthy = [name for name in replicas if name in core]
         synced = [
             name
-            for name in there
+            for name in healthy
             if (node := self._world.hosts[name].node) is not None
             and node.replica.trust.counts_toward_r(partition)
         ]
-        return len(there) >= w and len(synced) >= max(r, needed)
+        return len(healthy) >= w and len(synced) >= max(r, needed)
 
     def _break(self, name: str, how: str) -> None:
         world = self._world
@@ -184,10 +184,10 @@ class LivenessPhase:
         # with little time left.
         config = world.config
         tiny_tables = has_tiny_tables(config)
-        hard = tiny_tables or not world.network.is_clear()
-        hasty = hard and config.timeout_ms_max < SERVE_MS // 4
+        is_impaired = tiny_tables or not world.network.is_clear()
+        may_time_out = is_impaired and config.timeout_ms_max < SERVE_MS // 4
         for client in clients:
-            if (client.counts[FAIL] or client.counts[INFO]) and not hasty:
+            if (client.counts[FAIL] or client.counts[INFO]) and not may_time_out:
                 text = f"{self} did not serve {client.name}: {client.counts}"
                 overload = Exemption.OVERLOAD.when(tiny_tables and not client.counts[INFO])
                 world.oracle.accuse("I13", b"", text, unless=overload)

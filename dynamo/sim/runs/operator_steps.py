@@ -10,7 +10,7 @@ import random
 from dataclasses import replace
 from itertools import count
 
-from dynamo.sim.admin.operators import EXPELLED_MS, Step
+from dynamo.sim.admin.operators import ISOLATION_MS, Step
 from dynamo.sim.runs.environment import SITES
 from dynamo.sim.runs.scenario import Change, Draw
 
@@ -142,7 +142,7 @@ def site_departure(*verbs: str) -> Change:
         )
         if verb == "expel-site":
             step = step._replace(at_ms=rng.randrange(800, 1_500), weight=rng.choice((1, 20, 20)))
-            scenario = replace(scenario, load_ms=max(scenario.load_ms, step.at_ms + EXPELLED_MS))
+            scenario = replace(scenario, load_ms=max(scenario.load_ms, step.at_ms + ISOLATION_MS))
         return _with(scenario, step)
 
     return change

@@ -31,7 +31,7 @@ BAD_NODES = {
 }
 BUSY_SHARES = (0.65, 0.82)  # of the link, on average
 BUSY_TIMEOUTS_MS = (1_000, 250)  # of the clients
-BUSY_PACE_MS, BUSY_CUT_MS = 60, 4_000
+BUSY_PACE_MS, BUSY_PARTITION_MS = 60, 4_000
 LARGE_VALUE_BYTES = 64 * (16 + 256 + 1_024) // 3  # on average; see `basic_calls`
 
 
@@ -94,7 +94,7 @@ def busy_link(seed: int) -> Draw:
         {"cold": 1}, pace_ms=BUSY_PACE_MS, lanes=32, large=1.0, timeout_ms=timeout_ms, site="eu"
     )
     # Long enough for the checker to notice a backlog that does not drain.
-    load_ms = int(3 * BUSY_CUT_MS / (1 - share))
+    load_ms = int(3 * BUSY_PARTITION_MS / (1 - share))
     settings = {"timeout_ms_max": 10_000, "background_timeout_ms": 10_000, "partitions": 16}
     return replace(
         _with_server_timeouts(seed, "busy-link", n=n, first_site="eu", **settings),
@@ -105,7 +105,7 @@ def busy_link(seed: int) -> Draw:
         load_ms=load_ms,
         faults=(
             Fault(0, "thin", "n1", load_ms, amount_ms=kbits),
-            Fault(0, "site", "n1", BUSY_CUT_MS),
+            Fault(0, "site", "n1", BUSY_PARTITION_MS),
         ),
         checks_drain=True,
     )

@@ -38,7 +38,7 @@ from dynamo.sim.runs.swarm import choose, generate
 
 # Faults of one process at a time on a reliable network, so that no replica is unreachable.
 SINGLE = ("kill", "before", "after", "sending", "loop", "unreadable", "fsync", "skew", "strobe")
-BESIDE_CLONES = ("kill", "after", "loop", "blackout", "pause", "split", "isolate", "slow")
+FAULTS_WITH_CLONES = ("kill", "after", "loop", "blackout", "pause", "split", "isolate", "slow")
 
 
 def short(seed: int) -> Draw:
@@ -73,7 +73,7 @@ def calm(seed: int) -> Draw:
     rng = random.Random(f"{seed}/draw")
     nodes = rng.choice((3, 4, 5))
     scenario = _generate(seed, rng, nodes, "calm")
-    patient = tuple(
+    clients = tuple(
         client and replace(client, hasty=0.0, weights={**client.weights, "pile": 0, "quit": 0})
         for client in scenario.habits
     )
@@ -84,7 +84,7 @@ def calm(seed: int) -> Draw:
         forced=(),
         broken=(),
         load_ms=3_000,
-        habits=patient,
+        habits=clients,
     )
 
 
@@ -233,7 +233,7 @@ def wan(seed: int) -> Draw:
         weather=NetworkConditions(
             delay_ms=rng.randrange(80, 151), jitter_ms=rng.choice((0, 3, 10))
         ),
-        kinds=("kill", *rng.sample(BESIDE_CLONES[1:], 2)),
+        kinds=("kill", *rng.sample(FAULTS_WITH_CLONES[1:], 2)),
         every_ms=rng.choice((700, 2_000)),
         longest_ms=rng.choice((500, 2_500)),
         load_ms=18_000,
@@ -311,14 +311,14 @@ def _generate(seed: int, rng: random.Random, nodes: int, profile: str) -> Draw:
     n = rng.choice((*(3,) * (10 if long else 6), 1, 2, 4, 5))
     config = _config(rng, nodes, n, long)
     durability = "interval" if rng.random() < 0.25 else "fsync"
-    weather, kinds = network(rng), _kinds(seed, rng, config, nodes, durability)
+    conditions, kinds = network(rng), _kinds(seed, rng, config, nodes, durability)
     singly = rng.random() < 0.15
     if singly:
         # Duplicates from retries are violations here, and are not excused.
-        weather, kinds, durability = NetworkConditions(), SINGLE, "fsync"
+        conditions, kinds, durability = NetworkConditions(), SINGLE, "fsync"
     encode = seed % 8 == 7
     if encode and not singly and rng.random() < 0.6:
-        weather = replace(weather, corrupt=rng.choice((0.001, 0.01, 0.05)))
+        conditions = replace(conditions, corrupt=rng.choice((0.001, 0.01, 0.05)))
     names = [f"n{i + 1}" for i in range(nodes)]
     forced = force.draw_chances(rng) if rng.random() < 0.35 and not singly else ()
     trees = random.Random(f"{seed}/trees")
@@ -332,7 +332,7 @@ def _generate(seed: int, rng: random.Random, nodes: int, profile: str) -> Draw:
         seed=seed,
         nodes=nodes,
         config=config,
-        weather=weather,
+        weather=conditions,
         kinds=kinds,
         every_ms=rng.choice((100, 300, 300, 1_000)),
         longest_ms=0,
@@ -356,8 +356,8 @@ def _generate(seed: int, rng: random.Random, nodes: int, profile: str) -> Draw:
 
 
 def _config(rng: random.Random, nodes: int, n: int, long: bool) -> Config:
-    copies = min(n, nodes)
-    r, w = rng.choice(((0, 0), (0, 0), (0, 0), (1, copies), (copies, 1), (1, 1)))
+    replica_count = min(n, nodes)
+    r, w = rng.choice(((0, 0), (0, 0), (0, 0), (1, replica_count), (replica_count, 1), (1, 1)))
     # Long runs use more realistic settings. Otherwise half of their messages would be probes.
     probe_ms = rng.choice((300, 1_000, 1_000, 2_000) if long else (50, 100, 300))
     probe_timeout_ms = rng.choice((20, 40))
@@ -387,14 +387,14 @@ def _kinds(
     """Choose random fault kinds, including data loss only if W tolerates it."""
     if rng.random() < 0.06:
         return ()
-    copies = min(config.n, nodes)
-    w = config.w or quorum(copies)
+    replica_count = min(config.n, nodes)
+    w = config.w or quorum(replica_count)
     share = rng.choice((0.1, 0.3, 0.5))
     kinds = [kind for kind in KINDS if kind != "block" and rng.random() < share]
     # A separate generator keeps older seeds unchanged.
     if random.Random(f"{seed}/block").random() < share:
         kinds.append("block")
-    if w < 2 or copies < 2:
+    if w < 2 or replica_count < 2:
         kinds = [kind for kind in kinds if kind not in LOSSES]
     if durability == "fsync":
         kinds = [kind for kind in kinds if kind != "power"]

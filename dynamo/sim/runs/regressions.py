@@ -84,10 +84,10 @@ def from_plain(given: object) -> Draw:
 
 def _nothing_unknown(where: str, given: Mapping[str, Any], kind: type[Any]) -> None:
     known = [field.name for field in fields(kind)]
-    strange = [name for name in given if name not in known]
-    if strange:
+    unknown = [name for name in given if name not in known]
+    if unknown:
         raise RegressionFileError(
-            f"{where} has {', '.join(map(repr, strange))}, which this version does not know; "
+            f"{where} has {', '.join(map(repr, unknown))}, which this version does not know; "
             f"it knows {', '.join(known)}"
         )
 
@@ -120,17 +120,17 @@ def read(text: str, name: str = "the file") -> Regression:
         raise RegressionFileError(f"{name} is not a regression file: {error}") from None
 
 
-def _pretty(thing: Any, indent: str) -> str:
+def _pretty(value: Any, indent: str) -> str:
     """Format JSON for reading: short fields share a line, and each row has its own."""
-    flat = json.dumps(thing, ensure_ascii=False)
-    if not isinstance(thing, dict | list | tuple) or len(indent) + len(flat) <= COLUMNS - 16:
+    flat = json.dumps(value, ensure_ascii=False)
+    if not isinstance(value, dict | list | tuple) or len(indent) + len(flat) <= COLUMNS - 16:
         return flat
     inner = indent + "  "
-    if isinstance(thing, dict):
-        items = [f"{json.dumps(key)}: {_pretty(item, inner)}" for key, item in thing.items()]
+    if isinstance(value, dict):
+        items = [f"{json.dumps(key)}: {_pretty(item, inner)}" for key, item in value.items()]
         lines = _filled(items, inner) if indent else items
         return "{\n" + ",\n".join(inner + line for line in lines) + f"\n{indent}}}"
-    rows = [inner + _pretty(item, inner) for item in thing]
+    rows = [inner + _pretty(item, inner) for item in value]
     return "[\n" + ",\n".join(rows) + f"\n{indent}]"
 
 

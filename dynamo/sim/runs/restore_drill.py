@@ -95,16 +95,18 @@ class RestoreDrill:
         for pair in pairs:
             holders = self._holders(pair, pair.deleted)
             if holders and not {*pair.replicas} <= {*lost}:
-                self._accuse(pair, pair.deleted, f"{holders} revive it beside a current replica")
+                self._report_violation(
+                    pair, pair.deleted, f"{holders} revive it beside a current replica"
+                )
 
     def _check_kept(self, pair: _Pair) -> None:
         holders = self._holders(pair, pair.kept)
         for name in pair.replicas:
             node = self._world.hosts[name].node
             if name not in holders and node and node.trust.serves_reads(pair.partition):
-                self._accuse(pair, pair.kept, f"{name} would report it as absent")
+                self._report_violation(pair, pair.kept, f"{name} would report it as absent")
 
-    def _accuse(self, pair: _Pair, key: bytes, text: str) -> None:
+    def _report_violation(self, pair: _Pair, key: bytes, text: str) -> None:
         """Report a violation, unless a late change of the ring has moved the partition."""
         if self._world.table.writers(pair.partition) == pair.replicas:
             self._world.oracle.accuse("I37", key, f"after a restore, {text}")

@@ -21,12 +21,14 @@ VERBS = ("join", "join", "leave", "leave", "remove", "replace", "relieve", "rewe
 class StepGenerator:
     """Generates steps, tracking the expected members and the next unused name."""
 
-    def __init__(self, rng: random.Random, names: list[str], load_ms: int, copies: int) -> None:
+    def __init__(
+        self, rng: random.Random, names: list[str], load_ms: int, replica_count: int
+    ) -> None:
         self._rng = rng
         self._members = list(names)
         self._next = len(names) + 1
         self._load_ms = load_ms
-        self._least = copies
+        self._least = replica_count
         self.steps: list[Step] = []
 
     def draw(self) -> tuple[Step, ...]:
@@ -55,8 +57,8 @@ class StepGenerator:
 
     def _join_then_leave(self) -> None:
         first, second = self._at(0.2), self._at(0.5)
-        newcomers = (self._new_name(), self._new_name())
-        self._add(first, "join", newcomers)
+        joiners = (self._new_name(), self._new_name())
+        self._add(first, "join", joiners)
         leavers = tuple(self._rng.sample(self._members[:-2], 2)) if len(self._members) > 4 else ()
         if leavers:
             self._add(first + second, "leave", leavers)

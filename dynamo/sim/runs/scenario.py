@@ -90,9 +90,11 @@ class Draw:
     @property
     def cuts(self) -> bool:
         """Whether a stored put may be unreachable for the nodes that handle its retry."""
-        copies = self.copies
-        overlap = min(self.config.r or copies, self.config.w or copies) >= quorum(copies)
-        return not (self.singly and copies >= 3 and overlap)
+        replica_count = self.copies
+        overlap = min(self.config.r or replica_count, self.config.w or replica_count) >= quorum(
+            replica_count
+        )
+        return not (self.singly and replica_count >= 3 and overlap)
 
     @property
     def step_count(self) -> int:
@@ -124,10 +126,12 @@ class Draw:
 
     def story(self) -> str:
         """Describe the scenario in a few lines, omitting defaults."""
-        odd = [name for name in ("encode", "split", "notice_lost", "singly") if getattr(self, name)]
+        enabled = [
+            name for name in ("encode", "split", "notice_lost", "singly") if getattr(self, name)
+        ]
         lines = [
             f"seed {self.seed} ({self.profile}): {self.nodes} nodes, load {self.load_ms} ms, "
-            f"work_ms {self.work_ms}, {' '.join(odd)}",
+            f"work_ms {self.work_ms}, {' '.join(enabled)}",
             f"  disks {self.durability} {self.interval_ms or self.sync_ms or ''}".rstrip(),
             f"  settings {_non_defaults(self.config)}",
             f"  network {_non_defaults(self.weather)}",
@@ -196,16 +200,16 @@ def _describe_step(step: Step) -> str:
     return f"after {step.at_ms} ms {' '.join((step.verb, *step.names))}{weight}{site}"
 
 
-def _non_defaults(thing: Any) -> str:
+def _non_defaults(record: Any) -> str:
     """List the fields of a dataclass or named tuple that differ from their defaults."""
-    if isinstance(thing, tuple):
-        usual: dict[str, Any] = getattr(thing, "_field_defaults", {})
-        there = {name: getattr(thing, name) for name in getattr(thing, "_fields", ())}
+    if isinstance(record, tuple):
+        usual: dict[str, Any] = getattr(record, "_field_defaults", {})
+        actual = {name: getattr(record, name) for name in getattr(record, "_fields", ())}
     else:
-        usual = {field.name: field.default for field in fields(thing)}
-        there = {name: getattr(thing, name) for name in usual}
+        usual = {field.name: field.default for field in fields(record)}
+        actual = {name: getattr(record, name) for name in usual}
     parts = []
-    for name, value in there.items():
+    for name, value in actual.items():
         if isinstance(value, dict):
             parts += [f"{what} {share}" for what, share in value.items() if share]
         elif name not in usual or usual[name] != value:

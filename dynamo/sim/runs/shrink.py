@@ -32,12 +32,12 @@ from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs.regressions import plain
 from dynamo.sim.runs.simulation import Draw, faults_of
 
-STILL = NetworkConditions(jitter_ms=0)
-CHANCES = 3  # seeds with which a large reduction is tried
-FURTHER = 1_000_003  # the distance between those seeds
+NO_JITTER = NetworkConditions(jitter_ms=0)
+SEED_TRIES = 3  # seeds with which a large reduction is tried
+SEED_STRIDE = 1_000_003  # the distance between those seeds
 SLACK = 1.02  # a simpler scenario may have this many times more events
 
-Trying = Generator[Draw, "Trial", bool]
+Attempt = Generator[Draw, "Trial", bool]
 Steps = Generator[Draw, "Trial", None]
 
 
@@ -74,7 +74,7 @@ class Shrinker:
             "clients": self._clients,
             "faults": self._faults,
             "nodes": self._nodes,
-            "background traffic": self._quiet,
+            "background traffic": self._reduce_background,
             "weather": self._network,
             "operations": self._operations,
             "keys": self._keys,
@@ -89,13 +89,13 @@ class Shrinker:
             if self.best is before:
                 return
 
-    def _try(self, candidate: Draw, chances: int = 1, slack: float = 1.0) -> Trying:
+    def _try(self, candidate: Draw, chances: int = 1, slack: float = 1.0) -> Attempt:
         """Keep the candidate if it still fails, possibly with another seed, and return whether so.
 
         `slack` allows for reductions that make a scenario simpler but not shorter.
         """
         for chance in range(chances):
-            scenario = replace(candidate, seed=candidate.seed + chance * FURTHER)
+            scenario = replace(candidate, seed=candidate.seed + chance * SEED_STRIDE)
             if (key := _key(scenario)) in self._seen:
                 continue
             self._seen[key] = None
@@ -106,7 +106,7 @@ class Shrinker:
                 return True
         return False
 
-    def _first_of(self, candidates: Iterator[Draw], chances: int = 1) -> Trying:
+    def _first_of(self, candidates: Iterator[Draw], chances: int = 1) -> Attempt:
         for candidate in candidates:
             if (yield from self._try(candidate, chances)):
                 return True
@@ -127,24 +127,24 @@ class Shrinker:
         while True:
             load_ms = self.best.load_ms
             shorter = (replace(self.best, load_ms=max(1, int(load_ms * x))) for x in shares)
-            if not (yield from self._first_of(shorter, CHANCES)):
+            if not (yield from self._first_of(shorter, SEED_TRIES)):
                 return
 
     def _clients(self) -> Steps:
         """Try one client, then two, then removing one at a time."""
-        there = [i for i, client in enumerate(self.best.habits) if client is not None]
-        if len(there) > 1:
-            alone = (self._with_clients([i]) for i in there)
-            if (yield from self._first_of(alone, CHANCES)):
+        present = [i for i, client in enumerate(self.best.habits) if client is not None]
+        if len(present) > 1:
+            alone = (self._with_clients([i]) for i in present)
+            if (yield from self._first_of(alone, SEED_TRIES)):
                 return
-        if len(there) > 2:
-            pairs = (self._with_clients([i, j]) for i in there for j in there if i < j)
+        if len(present) > 2:
+            pairs = (self._with_clients([i, j]) for i in present for j in present if i < j)
             if (yield from self._first_of(pairs)):
                 return
-        for i in there:
+        for i in present:
             left = [j for j, client in enumerate(self.best.habits) if client is not None and j != i]
             if left:
-                yield from self._try(self._with_clients(left), CHANCES)
+                yield from self._try(self._with_clients(left), SEED_TRIES)
 
     def _with_clients(self, kept: list[int]) -> Draw:
         clients = self.best.habits
@@ -154,14 +154,14 @@ class Shrinker:
 
     def _faults(self) -> Steps:
         """Delta debugging: remove all faults, then halves, quarters, and finally single ones."""
-        yield from self._try(replace(self.best, faults=()), CHANCES)
+        yield from self._try(replace(self.best, faults=()), SEED_TRIES)
         parts = 2
-        while (count := len(self._given())) and parts <= 2 * count:
+        while (count := len(self._explicit_faults())) and parts <= 2 * count:
             size = max(1, -(-count // parts))
             smaller = False
             at = 0
-            while at < len(self._given()):
-                given = self._given()
+            while at < len(self._explicit_faults()):
+                given = self._explicit_faults()
                 left = given[:at] + given[at + size :]
                 if (yield from self._try(replace(self.best, faults=left), slack=SLACK)):
                     smaller = True
@@ -171,36 +171,36 @@ class Shrinker:
                 break
             parts = parts if smaller else parts * 2
         # Only the explicit faults are injected. `kinds` is just for the description.
-        kinds = tuple(dict.fromkeys(fault.kind for fault in self._given()))
+        kinds = tuple(dict.fromkeys(fault.kind for fault in self._explicit_faults()))
         yield from self._try(replace(self.best, kinds=kinds))
 
-    def _given(self) -> tuple[Fault, ...]:
+    def _explicit_faults(self) -> tuple[Fault, ...]:
         return self.best.faults or ()
 
     def _nodes(self) -> Steps:
         """Remove nodes, last first, along with everything that refers to them."""
         for nodes in range(1, self.best.nodes):
             names = [f"n{i + 1}" for i in range(nodes)]
-            faults = tuple(fault for fault in self._given() if fault.host in names)
+            faults = tuple(fault for fault in self._explicit_faults() if fault.host in names)
             clients = self._map_clients(partial(_unpinned, names))
             candidate = replace(self.best, nodes=nodes, faults=faults, habits=clients)
-            if (yield from self._try(candidate, CHANCES)):
+            if (yield from self._try(candidate, SEED_TRIES)):
                 return
 
-    def _quiet(self) -> Steps:
+    def _reduce_background(self) -> Steps:
         """Make probes and syncs, which are most of the events, as rare as possible."""
         config = self.best.config
         slow = {"probe_ms": 1_000, "exchange_ms": 10_000, "partitions": 1}
         for names in (list(slow), *([name] for name in slow)):
             changes = {name: slow[name] for name in names}
-            yield from self._config(changes, CHANCES)
+            yield from self._config(changes, SEED_TRIES)
         for name in slow:
             now = getattr(config, name)
             middle = now // 2 if name == "partitions" else now * 3
             if min(now, slow[name]) < middle < max(now, slow[name]):
                 yield from self._config({name: middle})
 
-    def _config(self, changes: dict[str, Any], chances: int = 1, slack: float = 1.0) -> Trying:
+    def _config(self, changes: dict[str, Any], chances: int = 1, slack: float = 1.0) -> Attempt:
         try:
             config = replace(self.best.config, **changes)
         except ValueError:  # incompatible settings
@@ -209,13 +209,15 @@ class Shrinker:
 
     def _network(self) -> Steps:
         """Try in-order delivery after 1 ms, and otherwise remove one network problem at a time."""
-        for weather in (STILL, NetworkConditions()):
-            if self.best.weather == STILL:
+        for conditions in (NO_JITTER, NetworkConditions()):
+            if self.best.weather == NO_JITTER:
                 return
-            if (yield from self._try(replace(self.best, weather=weather), CHANCES, SLACK)):
+            if (yield from self._try(replace(self.best, weather=conditions), SEED_TRIES, SLACK)):
                 return
         yield from self._try_each(
-            replace(self.best, weather=replace(self.best.weather, **{name: getattr(STILL, name)}))
+            replace(
+                self.best, weather=replace(self.best.weather, **{name: getattr(NO_JITTER, name)})
+            )
             for name in [field.name for field in fields(NetworkConditions)]
         )
 
@@ -233,7 +235,7 @@ class Shrinker:
     def _keys(self) -> Steps:
         for keys in (1, 2, 4):
             clients = self._map_clients(partial(_narrowed, keys))
-            if (yield from self._try(replace(self.best, habits=clients), CHANCES)):
+            if (yield from self._try(replace(self.best, habits=clients), SEED_TRIES)):
                 return
 
     def _settings(self) -> Steps:
@@ -272,21 +274,21 @@ class Shrinker:
 
     def _details(self) -> Steps:
         """Minimise each fault's duration and the hosts that it affects."""
-        for i in range(len(self._given())):
-            fault = self._given()[i]
+        for i in range(len(self._explicit_faults())):
+            fault = self._explicit_faults()[i]
             for for_ms in (1, 10, 100, fault.for_ms // 2):
                 if for_ms < fault.for_ms and (
                     yield from self._try(self._with_fault(i, fault._replace(for_ms=for_ms)))
                 ):
                     break
-            fault = self._given()[i]
+            fault = self._explicit_faults()[i]
             yield from self._try(self._with_fault(i, fault._replace(hold=False)), slack=SLACK)
             nodes = tuple(tuple(x for x in g if x in self.best.names) for g in fault.groups)
-            fault = self._given()[i]
+            fault = self._explicit_faults()[i]
             yield from self._try(self._with_fault(i, fault._replace(groups=nodes)), slack=SLACK)
 
     def _with_fault(self, i: int, fault: Fault) -> Draw:
-        given = self._given()
+        given = self._explicit_faults()
         return replace(self.best, faults=(*given[:i], fault, *given[i + 1 :]))
 
     def _with_client(self, i: int, **changes: Any) -> Draw:
@@ -313,12 +315,12 @@ def _narrowed(keys: int, client: ClientProfile) -> ClientProfile:
     return replace(client, keys=min(keys, client.keys))
 
 
-def _defaults(kind: type[Any], *but: str) -> dict[str, Any]:
+def _defaults(kind: type[Any], *excluded: str) -> dict[str, Any]:
     """Return the default values of a dataclass's fields."""
     return {
         field.name: field.default
         for field in fields(kind)
-        if field.default is not MISSING and field.name not in but
+        if field.default is not MISSING and field.name not in excluded
     }
 
 

@@ -51,7 +51,7 @@ from dynamo.sim.runs.timeline import tell
 
 __all__ = ["Draw", "Report", "draw", "faults_of", "run"]
 
-STORY_LINES = 60
+TIMELINE_LINES = 60
 DRAIN_ROUNDS_MAX = 64  # a client may finish its current action, which for a scan takes a while
 
 
@@ -84,7 +84,7 @@ class Report:
         key = next((violation.key for violation in self.violations if violation.key), b"")
         if key and not self.world.log:
             # Rerun with a log. That is cheaper than logging every run.
-            lines.append(tell(run(self.draw, logging=True).world, key, STORY_LINES))
+            lines.append(tell(run(self.draw, logging=True).world, key, TIMELINE_LINES))
         if self.draw == draw(self.draw.seed, self.draw.profile):
             seed, profile = self.draw.seed, self.draw.profile
             lines.append(f"replay: dynamo sim replay {seed} --profile {profile}")
@@ -320,20 +320,20 @@ def _liveness_phase(scenario: Draw, world: World, until_ms: int) -> None:
 def _convergence_limit_ms(scenario: Draw, world: World) -> int:
     """Return the time that a healed ring may take to converge, including all repairs."""
     # Frames that are still delayed.
-    storm_ms = scenario.config.suspicion_ms + scenario.weather.straggle_ms
+    recovery_ms = scenario.config.suspicion_ms + scenario.weather.straggle_ms
     if "freeze" in scenario.kinds:
-        storm_ms += 2 * DelayEstimator.WINDOW_MS  # until peers adjust to a frozen clock
+        recovery_ms += 2 * DelayEstimator.WINDOW_MS  # until peers adjust to a frozen clock
     if scenario.step_count or scenario.sites:  # a new change must finish at its rate limit
-        storm_ms += 30_000 + 100 * scenario.config.partitions
+        recovery_ms += 30_000 + 100 * scenario.config.partitions
         size = max(host.disk.object_bytes for host in world.hosts.values())
-        storm_ms += 1_000 * size * scenario.step_count // scenario.config.transfer_bytes_per_s
+        recovery_ms += 1_000 * size * scenario.step_count // scenario.config.transfer_bytes_per_s
     trips = len(world.oracle.keys()) // min(
         scenario.config.hint_batch, scenario.config.exchange_rows
     )
-    return scenario.rest_ms + storm_ms + trips * 20 * scenario.nodes
+    return scenario.rest_ms + recovery_ms + trips * 20 * scenario.nodes
 
 
-def _hurry_scrubs(world: World) -> list[Scrub]:
+def _speed_up_scrubs(world: World) -> list[Scrub]:
     """Speed up all scrubs, because a ring with undetected corruption has not converged."""
     scrubs = [host.node.components.scrub for host in world.hosts.values() if host.node is not None]
     for scrub in scrubs:
@@ -345,7 +345,7 @@ def _await_convergence(scenario: Draw, world: World) -> int:
     """Run until the ring converges. Return the time taken, or -1 if it does not converge."""
     began_ms = world.now_ms
     limit_ms = _convergence_limit_ms(scenario, world)
-    scrubs = _hurry_scrubs(world)
+    scrubs = _speed_up_scrubs(world)
     disk_space.fit_live_data(world)
     if scenario.weather.straggle:
         # Frames from the fault phase are still in flight. Those from earlier boots can make peers
@@ -354,7 +354,7 @@ def _await_convergence(scenario: Draw, world: World) -> int:
     while True:
         world.run_until(world.now_ms + 50)
         if world.clones.start_over():
-            scrubs = _hurry_scrubs(world)
+            scrubs = _speed_up_scrubs(world)
         number, why = world.unsettled()
         if not number and not any(scrub.hurried for scrub in scrubs):
             return world.now_ms - began_ms

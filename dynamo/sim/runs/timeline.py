@@ -27,7 +27,7 @@ from dynamo.core.values.crdt import NAMES as TYPES
 from dynamo.sim.checkers.disks import hints_of, rows_of
 from dynamo.sim.checkers.history import Write
 from dynamo.sim.cluster.world import World
-from dynamo.sim.runs.timeline_text import ActorNames, fault_in_words, listed, writes_in_words
+from dynamo.sim.runs.timeline_text import ActorNames, describe_fault, describe_writes, listed
 
 _HIDDEN = ("node", "step", "client")
 
@@ -39,16 +39,16 @@ def tell(world: World, key: bytes, last: int = 80) -> str:
     timeline = _Timeline(world, key)
     lines = timeline.lines()
     shown = lines[-last:]
-    owners = world.table.owners(ring.partition_of(key, world.config.partitions))
+    replicas = world.table.owners(ring.partition_of(key, world.config.partitions))
     name = groups.label(key)
     when = f"at {timeline.until_ms} ms" if timeline.until_ms >= 0 else "at the end, at rest"
-    head = [f"The replicas of {name} are {listed(owners)}. The violation was detected {when}."]
+    head = [f"The replicas of {name} are {listed(replicas)}. The violation was detected {when}."]
     if len(lines) > len(shown):
         head.append(f"  ... {len(lines) - len(shown)} earlier events are left out ...")
-    return "\n".join([*head, *map(_laid_out, shown), *timeline.broken(), *timeline.end()])
+    return "\n".join([*head, *map(_format_line, shown), *timeline.broken(), *timeline.end()])
 
 
-def _laid_out(line: Line) -> str:
+def _format_line(line: Line) -> str:
     now_ms, who, to, what = line
     parties = f"{who} to {', '.join(to)}" if to else who
     return f"{now_ms:7}  {parties:16} {what}"
@@ -62,8 +62,8 @@ class _Timeline:
         self.key = key
         self.names = ActorNames(world)
         self.until_ms = world.broken.at_ms if world.broken is not None else world.broke_ms
-        self._client_asks: dict[tuple[str, int], None] = {}
-        self._peer_asks: dict[int, str] = {}  # request -> the write it is about, "" for none
+        self._client_requests: dict[tuple[str, int], None] = {}
+        self._peer_requests: dict[int, str] = {}  # request -> the write it is about, "" for none
         self._lines: list[Line] = []
         self._mentioned: dict[str, None] = {}  # writes that the timeline mentions
 
@@ -81,31 +81,31 @@ class _Timeline:
                     parts = expand(message)
                     suffix = "" if parts == [message] else f" (in a batch of {len(parts)})"
                     for part in parts:
-                        words = self._message(host, to, part)
-                        self._add_line(now_ms, host, to, words and words + suffix)
+                        text = self._message(host, to, part)
+                        self._add_line(now_ms, host, to, text and text + suffix)
             elif what == "client":
                 name, node, messages = rest
                 for message in messages:
                     self._add_line(now_ms, name, node, self._message(name, node, message))
             else:
-                who, words = fault_in_words(what, rest)
-                self._lines.append((now_ms, who, [], f"*** {words}"))
+                who, text = describe_fault(what, rest)
+                self._lines.append((now_ms, who, [], f"*** {text}"))
         return self._lines
 
-    def _add_line(self, now_ms: int, who: str, to: str, words: str) -> None:
-        if not words:
+    def _add_line(self, now_ms: int, who: str, to: str, description: str) -> None:
+        if not description:
             return
         for at_ms, other, others, text in reversed(self._lines[-4:]):
-            if (at_ms, other, text) == (now_ms, who, words) and others and to not in others:
+            if (at_ms, other, text) == (now_ms, who, description) and others and to not in others:
                 others.append(to)
                 return
-        self._lines.append((now_ms, who, [to], words))
+        self._lines.append((now_ms, who, [to], description))
 
     def broken(self) -> list[str]:
         """Describe the first violations."""
         for number, key, text in self.world.oracle.violations:
             if key == self.key:
-                return [f"{number} is violated: {self.names.in_words(text)}."]
+                return [f"{number} is violated: {self.names.with_letters(text)}."]
         return []
 
     def end(self) -> list[str]:
@@ -125,7 +125,7 @@ class _Timeline:
             kept = self._clock(obj) if obj else "its own row"
             lines.append(f"         {name:16} hint for {listed(hint_targets)}: {kept}")
         writes = [self.world.oracle.writes[uid] for uid in self._mentioned]
-        lines += writes_in_words(self.world, sorted(writes, key=lambda write: write.begun_ms))
+        lines += describe_writes(self.world, sorted(writes, key=lambda write: write.begun_ms))
         return [*lines, *self.names.legend()]
 
     # --- describing messages --------------------------------------------------------------------
@@ -133,21 +133,21 @@ class _Timeline:
     def _message(self, source: str, target: str, message: Message) -> str:
         """Describe a message's effect on the key, or return "" if it has none."""
         if isinstance(message, m.Forward):
-            words = self._request(unpack(message.request, m.FROM_CLIENT))
-            if words:
-                self._peer_asks[message.req] = ""
-            return f"forwards: {words}" if words else ""
+            text = self._request(unpack(message.request, m.FROM_CLIENT))
+            if text:
+                self._peer_requests[message.req] = ""
+            return f"forwards: {text}" if text else ""
         if isinstance(message, m.Forwarded):
-            if message.req not in self._peer_asks:
+            if message.req not in self._peer_requests:
                 return ""
             return f"relays: {self._response(unpack(message.answer, m.TO_CLIENT))}"
         if isinstance(message, (m.Put, m.Get)):
-            words = self._request(message)
-            if words:
-                self._client_asks[source, message.req] = None
-            return words
+            text = self._request(message)
+            if text:
+                self._client_requests[source, message.req] = None
+            return text
         if isinstance(message, (m.WithValues, m.Failed)):
-            return self._response(message) if (target, message.req) in self._client_asks else ""
+            return self._response(message) if (target, message.req) in self._client_requests else ""
         if isinstance(message, (m.Keys, m.KeysAre)):
             return self._page(message)
         return self._among_nodes(source, message)
@@ -192,15 +192,15 @@ class _Timeline:
             return f"reports a conflict with {listed(values)}"
         if isinstance(response, m.GetOk):
             return f"returns {listed(values) or 'nothing'}, from {listed(response.acked)}"
-        beside = f"; the siblings are {listed(values)}" if values else ""
+        suffix = f"; the siblings are {listed(values)}" if values else ""
         kept = [f"{name} for {hint_target}" for name, hint_target in response.stand_ins]
         fallbacks = f", with fallback nodes {listed(kept)}" if kept else ""
-        return f"acknowledges the write, stored on {listed(response.acked)}{fallbacks}{beside}"
+        return f"acknowledges the write, stored on {listed(response.acked)}{fallbacks}{suffix}"
 
     def _among_nodes(self, source: str, message: Any) -> str:
         if isinstance(message, (m.Replicate, m.Fetch, m.AskId)):
-            return self._question(source, message) if message.key == self.key else ""
-        about = self._peer_asks.get(getattr(message, "req", 0))
+            return self._describe_request(source, message) if message.key == self.key else ""
+        about = self._peer_requests.get(getattr(message, "req", 0))
         if about is None:
             return ""
         if isinstance(message, m.ReplicateOk):
@@ -219,12 +219,12 @@ class _Timeline:
             else ""
         )
 
-    def _question(self, source: str, message: m.Replicate | m.Fetch | m.AskId) -> str:
+    def _describe_request(self, source: str, message: m.Replicate | m.Fetch | m.AskId) -> str:
         if isinstance(message, m.Fetch):
-            self._peer_asks[message.req] = ""
+            self._peer_requests[message.req] = ""
             return "requests its version"
         if isinstance(message, m.AskId):
-            uid = self._peer_asks[message.req] = self._uid(message.put_id)
+            uid = self._peer_requests[message.req] = self._uid(message.put_id)
             self._mention(uid)
             return f"asks whether it has applied {uid}"
         actor, obj = message.actor, message.obj
@@ -232,9 +232,9 @@ class _Timeline:
         if actor:
             self.names.note(actor, source)
             uid, dot = self._newest(actor, obj)
-            self._peer_asks[message.req] = uid
+            self._peer_requests[message.req] = uid
             return f"stores {uid} as version {dot}, and replicates{keep}: {self._clock(obj)}"
-        self._peer_asks[message.req] = "it"
+        self._peer_requests[message.req] = "it"
         return f"sends its version{keep}: {self._clock(obj)}"
 
     def _stored(self, about: str, message: m.ReplicateOk) -> str:
@@ -252,13 +252,13 @@ class _Timeline:
             inside = message.arc == ring.partition_of(self.key, self.world.config.partitions)
             inside = inside and message.start <= storage_key < message.end
             if inside:
-                self._peer_asks[message.req] = "it"
+                self._peer_requests[message.req] = "it"
             return "starts anti-entropy" if inside else ""
-        if message.req not in self._peer_asks:
+        if message.req not in self._peer_requests:
             return ""
-        brought = [obj for other, obj in message.objs if other == storage_key]
-        if brought:
-            return f"has a different version: {self._clock(brought[0])}"
+        objects = [obj for other, obj in message.objs if other == storage_key]
+        if objects:
+            return f"has a different version: {self._clock(objects[0])}"
         return "requests the key" if storage_key in message.want else ""
 
     # --- describing values ----------------------------------------------------------------------

@@ -56,15 +56,15 @@ KNOWN = "The outcomes of these writes:"
 NAMES = "Versions"
 
 
-def listed(things: Iterable[object]) -> str:
+def listed(items: Iterable[object]) -> str:
     """Format a list as "one, two and three"."""
-    words = list(map(str, things))
+    words = list(map(str, items))
     if len(words) < 2:
         return "".join(words)
     return f"{', '.join(words[:-1])} and {words[-1]}"
 
 
-def fault_in_words(what: str, rest: Sequence[Any]) -> tuple[str, str]:
+def describe_fault(what: str, rest: Sequence[Any]) -> tuple[str, str]:
     """Return the affected host and a description of the event."""
     if what == "fault" and len(rest) >= 6:
         kind, host, for_ms, groups, hold, amount = rest[:6]
@@ -108,7 +108,7 @@ class ActorNames:
         """Record that a node wrote with this actor."""
         self._nodes.setdefault(actor, node)
 
-    def in_words(self, text: str) -> str:
+    def with_letters(self, text: str) -> str:
         """Replace the actors in a text with their letters."""
         return _ACTOR.sub(lambda match: self.of(bytes.fromhex(match[0])), text)
 
@@ -124,7 +124,7 @@ class ActorNames:
         return [f"{NAMES}: {'; '.join(entries)}."] if entries else []
 
 
-def writes_in_words(world: World, writes: Sequence[Write]) -> list[str]:
+def describe_writes(world: World, writes: Sequence[Write]) -> list[str]:
     """Describe the outcomes of these writes, as their clients know them."""
     if not writes:
         return []

@@ -86,8 +86,8 @@ def callers(kind: str) -> Change:
 
 def grouped_calls(scenario: Draw, rng: random.Random) -> Draw:
     """Make every client start its simultaneous operations together, and give some batches."""
-    habits = tuple(client and replace(client, groups_calls=True) for client in scenario.habits)
-    return actions(bulk=3)(replace(scenario, habits=habits), rng)
+    profiles = tuple(client and replace(client, groups_calls=True) for client in scenario.habits)
+    return actions(bulk=3)(replace(scenario, habits=profiles), rng)
 
 
 def strict_quorums(scenario: Draw, rng: random.Random) -> Draw:
@@ -100,8 +100,8 @@ def chosen_nodes(scenario: Draw, rng: random.Random) -> Draw:
 
     def chosen(client: ClientProfile) -> ClientProfile:
         node = rng.choice(scenario.names_in(client.site))
-        ways: list[dict[str, Any]] = [{"wandering": True}, {"pinned": node}, {"via": node}]
-        return replace(client, **rng.choice(ways))
+        routings: list[dict[str, Any]] = [{"wandering": True}, {"pinned": node}, {"via": node}]
+        return replace(client, **rng.choice(routings))
 
     return _some_clients(scenario, rng, chosen, len(scenario.habits))
 

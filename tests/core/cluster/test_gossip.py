@@ -608,7 +608,7 @@ def test_message_with_a_flipped_byte_never_crashes_a_node(at, flip, other):
     except m.Malformed:
         return
     with suppress(m.Malformed):
-        two.hear("n0", message, 5)
+        two.receive("n0", message, 5)
     two.cluster.table.check()
     for bucket, _ in two.cluster.buckets():
         for key in two.cluster.keys_in(bucket):
