@@ -19,11 +19,10 @@ Start with `checkers.oracle`, which lists the invariants. Some names are not sta
 remain because they are public:
 
     Draw                 a generated scenario
-    weather              the network conditions of a `Draw` or of `World.network`
-    habits, habit        the client profiles of a `Draw`, and the profile of one client
+    Draw.weather         its network conditions
+    Draw.habits          its client profiles
     World.judges         the checkers
     World.census         the global view of the membership
-    World.forsake        lose a host and its disk permanently
     World.doom           make a node crash in its next writing step
     Oracle.accuse        report a violation
 """

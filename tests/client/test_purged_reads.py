@@ -59,7 +59,7 @@ def test_a_session_gets_past_a_purged_key_on_a_slow_link():
         mine = ring.client().with_session(dynamo.Session())
         mine.put("k", 1, ttl=0.1, w="all")
         ring.wait(lambda: not any(host.node.replica.keys for host in ring.world.hosts.values()))
-        ring.world.network.weather = NetworkConditions(delay_ms=80, jitter_ms=3)
+        ring.world.network.conditions = NetworkConditions(delay_ms=80, jitter_ms=3)
         ring.advance(10)
         assert mine.get("k") is None
 

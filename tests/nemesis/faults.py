@@ -225,7 +225,7 @@ class BreakConnections(Fault):
 
     kind = "link faults"
     every_s = 1.0
-    verbs: ClassVar[tuple[str, ...]] = ("break", "forsake")
+    verbs: ClassVar[tuple[str, ...]] = ("break", "half_close")
 
     def begin(self) -> str:
         verb = self.rng.choice(self.verbs)

@@ -6,7 +6,7 @@ per line from standard input, prints a line when each is done, and exits when it
     {"verb": "open", "ports": [7001]}              proxy all sources to these ports
     {"verb": "set", "links": [[3, 7001]], "how": {"there": false}}
     {"verb": "break", "links": [[3, 7001]]}        reset all connections
-    {"verb": "forsake", "links": [[3, 7001]]}      close only the far end of each connection
+    {"verb": "half_close", "links": [[3, 7001]]}   close only the far end of each connection
     {"verb": "replay", "links": [[3, 7001]]}       resend earlier traffic
 
 Bytes held back by a network partition arrive when it heals, as with TCP.
@@ -59,7 +59,7 @@ class Link:
         self._how = LinkCondition()
         self._changed = asyncio.Event()
         self._ends: dict[asyncio.StreamWriter, asyncio.StreamWriter] = {}  # near end -> far end
-        self._forsaken: list[asyncio.StreamWriter] = []
+        self._half_closed: list[asyncio.StreamWriter] = []
         self._tape = b""  # the start of an earlier connection
 
     def set(self, how: LinkCondition) -> None:
@@ -121,7 +121,7 @@ class Link:
         """Close only the far ends, leaving the source with half-open connections."""
         for near in list(self._ends):
             _reset(self._ends.pop(near))
-            self._forsaken.append(near)
+            self._half_closed.append(near)
 
     async def replay(self) -> None:
         """Resend the start of an earlier connection, with its handshake and frames."""
@@ -157,7 +157,7 @@ class Links:
                 link.set(command.how)
             elif command.verb == "break":
                 link.break_()
-            elif command.verb == "forsake":
+            elif command.verb == "half_close":
                 link.half_close()
             elif command.verb == "replay":
                 replay = asyncio.ensure_future(link.replay())

@@ -34,7 +34,7 @@ class RingBackend:
         for host in world.hosts.values():
             host.set_wall(world.hosts["n1"].wall_ms)
         self.ring.open()
-        world.network.weather = NetworkConditions(delay_ms=2, jitter_ms=0)
+        world.network.conditions = NetworkConditions(delay_ms=2, jitter_ms=0)
         self.advance, self.wait = self.ring.advance, self.ring.wait
 
     def transport(self):

@@ -23,7 +23,7 @@ def steady_ring(**options: Any) -> Iterator[Ring]:
     """A ring with one partition and correct clocks. No response is late enough to be hedged."""
     with Ring(seed=1, partitions=1, **options) as ring:
         world = ring.world
-        world.network.weather = NetworkConditions(delay_ms=1, jitter_ms=0)
+        world.network.conditions = NetworkConditions(delay_ms=1, jitter_ms=0)
         origin_ms = world.hosts[ring.nodes[0]].wall_ms
         for host in world.hosts.values():
             host.wall_ms = origin_ms

@@ -52,7 +52,7 @@ def test_lost_node_whose_join_was_aborted_is_removed() -> None:
     world.run_until(600)
     set_status(world, "n1", "n4", OUT)
     world.run_until(700)
-    world.forsake("n4")
+    world.destroy_host("n4")
     world.run_until(2_000)
     remove_lost_nodes(world)
     assert world.census.status("n4") == REMOVED

@@ -426,9 +426,9 @@ def test_failure_is_allowed_with_too_few_attempts_to_skip_down_nodes(bench: Benc
 def test_message_loss_and_one_way_partitions_allow_any_failure(bench: Bench) -> None:
     asker = Asker(bench)
     network = bench.world.network
-    network.weather = NetworkConditions(loss=0.1)
+    network.conditions = NetworkConditions(loss=0.1)
     assert asker.fails() == []
-    network.weather = NetworkConditions()
+    network.conditions = NetworkConditions()
     assert asker.fails() == ["I13"]
     network.cut([(bench.other, bench.owners[0])], False)
     assert asker.later().fails() == []

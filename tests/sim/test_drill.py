@@ -16,7 +16,7 @@ LIMIT_MS = 5_000
 def test_calls_that_overload_a_node_together_are_retried_one_at_a_time() -> None:
     with Ring(nodes=2, partitions=8, pending_bytes_max=1) as ring:
         drill = Drill(ring.world, LIMIT_MS)
-        ring.world.network.weather = NetworkConditions(delay_ms=60, jitter_ms=0)
+        ring.world.network.conditions = NetworkConditions(delay_ms=60, jitter_ms=0)
         calls = {Call(PUT, "", partition): True for partition in range(8)}
         assert drill._call(calls) == calls
 

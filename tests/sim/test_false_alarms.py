@@ -234,9 +234,9 @@ def test_client_does_not_return_to_a_destroyed_site_that_a_node_joins(bench: Ben
     client = Caller("c0", world, random.Random(1))
     world.add_host("n5", "eu")
     for name in ("n1", "n2", "n3"):
-        world.forsake(name)
+        world.destroy_host(name)
     assert client.home == "eu"
-    world.forsake("n4")
+    world.destroy_host("n4")
     assert client.home == client.name
 
 
@@ -246,7 +246,7 @@ def test_client_of_a_destroyed_site_changes_scope_when_another_is_cut_off(bench:
     world.add_host("u1", "us")
     client = Caller("c0", world, random.Random(1))
     for founder in world.census.founders:
-        world.forsake(founder.name)
+        world.destroy_host(founder.name)
     scope = client.scope()
     assert not client.is_displaced
     world.oracle.isolated_sites.add("us")

@@ -78,7 +78,7 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
 def lose(ring: dynamo.sim.Ring, *names: str) -> None:
     """Lose these machines permanently, and let the other nodes detect it."""
     for name in names:
-        ring.world.forsake(name)
+        ring.world.destroy_host(name)
     ring.advance(1)
 
 

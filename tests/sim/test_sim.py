@@ -208,9 +208,9 @@ def test_different_seeds_give_different_runs() -> None:
 FRAME = ("a", 1, 0, [])
 
 
-def still(**weather: Any) -> Network:
+def still(**conditions: Any) -> Network:
     return Network(
-        random.Random(1), NetworkConditions(**{"delay_ms": 5, "jitter_ms": 0, **weather})
+        random.Random(1), NetworkConditions(**{"delay_ms": 5, "jitter_ms": 0, **conditions})
     )
 
 

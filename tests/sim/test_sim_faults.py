@@ -184,7 +184,7 @@ def test_delays_follow_the_configured_distribution(shape: str) -> None:
 
 
 def test_corrupt_frames_are_dropped_and_counted_and_the_ring_recovers() -> None:
-    cluster = FaultSimulatedRing(encode=True, weather=NetworkConditions(corrupt=0.2))
+    cluster = FaultSimulatedRing(encode=True, conditions=NetworkConditions(corrupt=0.2))
     for _ in range(10):
         cluster.put()
     assert cluster.world.network.counts["corrupted"] > 20
@@ -547,7 +547,7 @@ def test_simulated_operator_force_removes_all_lost_replicas_when_no_quorum_remai
     first, second = world.table.owners(0)[:2]
     changes = StepRunner(world, LossLimits(world, 3), (Step(0, "remove", (first,)),))
     world.run_until(world.now_ms + 1)
-    world.forsake(second)
+    world.destroy_host(second)
     world.run_until(world.now_ms + 1_000)
     assert world.census.status(first) == REMOVED
     assert world.census.inside(second)

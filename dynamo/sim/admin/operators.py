@@ -284,15 +284,17 @@ class StepRunner:
         world, census = self._world, self._world.census
         for _ in range(UNBLOCK_ROUNDS):
             gone = [
-                x for x in census.owners if world.hosts[x].forsaken or self._blocks_ring(x, False)
+                x
+                for x in census.owners
+                if world.hosts[x].is_destroyed or self._blocks_ring(x, False)
             ]
             if all(map(census.forced, gone)):
                 return
             world.run_until(world.now_ms + UNBLOCK_MS)
-            if not any(self._blocks_ring(x, host.forsaken) for x, host in world.hosts.items()):
+            if not any(self._blocks_ring(x, host.is_destroyed) for x, host in world.hosts.items()):
                 continue
             self._run(Step(world.now_ms, "clear", ()))
-            members = [name for name in self._members() if not world.hosts[name].forsaken]
+            members = [name for name in self._members() if not world.hosts[name].is_destroyed]
             for site in dict.fromkeys(map(world.network.site_of, census.owners)):
                 if not world.network.in_site(site, members):
                     self._run(Step(world.now_ms, "replicas", (), weight=0, site=site))
@@ -310,7 +312,7 @@ class StepRunner:
                 self._begin(Step(world.now_ms, "destroy", (), site=site))
                 self._await_operators()
         for name, host in world.hosts.items():
-            if self._blocks_ring(name, host.forsaken):
+            if self._blocks_ring(name, host.is_destroyed):
                 self._begin(Step(world.now_ms, "remove", (name,), force=True))
         self._await_operators()
 
@@ -379,12 +381,12 @@ class StepRunner:
         name = step.names[0]
         if (
             not self._others_remain(step._replace(names=(name,)))
-            or self._world.hosts[name].forsaken
+            or self._world.hosts[name].is_destroyed
         ):
             return False
         if not self._limits.may_lose(name):
             return False
-        self._world.forsake(name)
+        self._world.destroy_host(name)
         return True
 
     def _isolate(self, step: Step) -> bool:
@@ -408,7 +410,7 @@ class StepRunner:
         if not self._limits.lose_site(step.site):
             return False
         for name in world.network.in_site(step.site, world.hosts):
-            world.forsake(name)
+            world.destroy_host(name)
         return True
 
     def _wipe(self, step: Step) -> bool:

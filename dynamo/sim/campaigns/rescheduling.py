@@ -91,9 +91,9 @@ class PodScheduler:
 
     def heal(self) -> None:
         """End all network partitions."""
-        conditions = self.network.weather
+        conditions = self.network.conditions
         self._post(self.network.heal(self.now_ms))
-        self.network.weather = conditions
+        self.network.conditions = conditions
 
     def request(self, pod: str, request: m.Request) -> m.Message | None:
         """Send a client request, and run until its response or its timeout."""
@@ -214,7 +214,7 @@ def run(seed: int) -> list[str]:
         _inject(world, rng, pods, spared)
     world.run(rng.randrange(9_000))
     world.heal()
-    world.network.weather = CALM
+    world.network.conditions = CALM
     settled = world.run(SETTLE_LIMIT_MS, world.is_settled)
     violations = list(world.violations)
     for one, other in combinations(world.rings, 2):

@@ -86,7 +86,7 @@ def _unfinished_change(world: WorldView, names: Sequence[str]) -> tuple[str, str
                 f"partition {partition} is at {ownership}, but {goal.owners[0]} should be first",
             )
     for name, host in world.hosts.items():
-        if host.forsaken and world.census.inside(name):
+        if host.is_destroyed and world.census.inside(name):
             return "I10", f"{name} is lost but has not been removed"
     for name, status in ((name, world.census.status(name)) for name in names):
         if status == LEAVING:

@@ -304,7 +304,7 @@ class RowChecker(Checker):
         for value in dvv.live(mine, 0, node.replica.superseded_ids):
             self.oracle.discarded(world.uids.get(value[dvv.PUT_ID], ""), f"{host.name} purges")
         for name, other in world.hosts.items():
-            if other.forsaken or not world.census.inside(name):
+            if other.is_destroyed or not world.census.inside(name):
                 continue
             # Its clone has confirmed the sweep, or it may have been rolled back since it did (Y5).
             is_old_disk = (other.node is None and world.clones.serve(name)) or (

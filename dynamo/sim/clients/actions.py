@@ -123,7 +123,7 @@ def full(name: str) -> bytes:
 
 def shared(client: SimClient) -> bytes:
     """Return a key that other clients also use, or a sole writer's private key."""
-    profile, rng = client.habit, client.rng
+    profile, rng = client.profile, client.rng
     if profile.loner:
         return full(f"own-{client.name}")
     if profile.hot and rng.random() < profile.hot:
@@ -134,7 +134,7 @@ def shared(client: SimClient) -> bytes:
 def read(client: SimClient) -> Lane:
     key = shared(client)
     known = yield from get(client, key)
-    if known is not None and not client.habit.loner and client.rng.random() < 0.2:
+    if known is not None and not client.profile.loner and client.rng.random() < 0.2:
         share_context(client, key)
 
 
@@ -146,7 +146,7 @@ def _basis(client: SimClient, known: KnownState) -> KnownState | Auto:
 def modify(client: SimClient) -> Lane:
     key, rng = shared(client), client.rng
     kept = client.kept(key)
-    if kept and rng.random() < client.habit.stale:
+    if kept and rng.random() < client.profile.stale:
         client.world.mark("stale context used")
         basis: KnownState | Auto = rng.choice(kept)
     elif known := (yield from get(client, key)):
@@ -156,7 +156,7 @@ def modify(client: SimClient) -> Lane:
     else:
         return
     result = yield from put(client, key, basis)
-    if result.status == INFO and not client.habit.loner and rng.random() < 0.5:
+    if result.status == INFO and not client.profile.loner and rng.random() < 0.5:
         client.world.mark("written again under another id")
         yield from put(client, key, basis)
 
@@ -168,7 +168,7 @@ def blind(client: SimClient) -> Lane:
 def _overwrite(
     client: SimClient, key: bytes, delete: bool = False, is_queued: bool = True
 ) -> Steps[PutResult]:
-    call = ObservedCall.new(client, is_separate=client.habit.forgetful)
+    call = ObservedCall.new(client, is_separate=client.profile.forgetful)
     call.is_queued = is_queued
     return (yield from put(client, key, AUTO, delete=delete, call=call))
 
@@ -191,7 +191,7 @@ def overwrite_hot_key(client: SimClient) -> Lane:
 
 def _are_ordered(client: SimClient) -> bool:
     """Whether all overwrites go to one coordinator, and none abandons its reservation."""
-    profiles = [x.habit for x in client.world.clients.values() if isinstance(x, SimClient)]
+    profiles = [x.profile for x in client.world.clients.values() if isinstance(x, SimClient)]
     return not has_tiny_tables(client.world.config) and not any(
         x.wandering or x.pinned or x.via or x.hasty or x.weights.get("quit")
         for x in profiles
@@ -241,7 +241,7 @@ def reread(client: SimClient) -> Lane:
     key = full(f"reread{client.rng.randrange(REREAD_KEYS)}")
     yield from put(client, key, AUTO, [], call=ObservedCall.new(client, Levels(w=1)))
     call = ObservedCall.new(client, Levels(r=1))
-    call.pin = client.habit.via or client.any_node()
+    call.pin = client.profile.via or client.any_node()
     yield from get(client, key, call=call)
 
 
@@ -379,7 +379,7 @@ def use_invalid_context(client: SimClient) -> Lane:
 def add(client: SimClient) -> Lane:
     """Read a set and write it with one more element. Merge it again while others write."""
     key, call = full(f"set{client.rng.randrange(2)}"), ObservedCall.new(client)
-    call.calls.merge = union if client.habit.merges else None
+    call.calls.merge = union if client.profile.merges else None
     known = yield from get(client, key, call=call)
     for _ in range(MERGES_MAX):
         if known is None:
@@ -429,7 +429,7 @@ def restart(client: SimClient) -> None:
     stem, _, run_number = client.name.partition("'")
     client.quit()
     successor = SimClient(
-        f"{stem}'{int(run_number or 1) + 1}", client.habit, world, client.rng, client.until_ms
+        f"{stem}'{int(run_number or 1) + 1}", client.profile, world, client.rng, client.until_ms
     )
     successor.counts = client.counts
     successor.inherit(client)

@@ -73,9 +73,9 @@ def put(
 
 def any_value(client: SimClient) -> list[str] | bytes:
     """Return a value with no elements, which is sometimes large."""
-    if client.habit.large and client.rng.random() < client.habit.large:
+    if client.profile.large and client.rng.random() < client.profile.large:
         client.world.mark("large value put")
-        block = client.rng.randbytes(64 * client.habit.large_scale)
+        block = client.rng.randbytes(64 * client.profile.large_scale)
         return block * client.rng.choice((16, 256, 1_024))
     return []
 

@@ -51,7 +51,7 @@ class Caller:
             return self.site
         is_lost = not world.network.in_site(first, world.running)
         # A node may join the site while it is destroyed, which does not bring its clients back.
-        is_lost = is_lost or all(world.hosts[x.name].forsaken for x in world.census.founders)
+        is_lost = is_lost or all(world.hosts[x.name].is_destroyed for x in world.census.founders)
         return self.name if is_lost else first
 
     @property

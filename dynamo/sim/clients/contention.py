@@ -37,7 +37,7 @@ def fan_out(client: SimClient) -> Lane:
         return
     if rng.random() < 0.5:
         yield from _put_blindly(client, key, 1)
-    elif not client.habit.cached_keys:  # otherwise the client may have forgotten the read
+    elif not client.profile.cached_keys:  # otherwise the client may have forgotten the read
         client.fork(_add(client, key), 0)
 
     def worker() -> Lane:
@@ -63,7 +63,7 @@ def _add(client: SimClient, key: bytes) -> Lane:
 def contend(client: SimClient) -> Lane:
     """The calls stall after their reads, so that a CONFLICT leaves them one last attempt."""
     key = ring.full_key(lww.BUCKET, client.new_uid().encode())
-    stall_ms = client.habit.timeout_ms * 3 // 4
+    stall_ms = client.profile.timeout_ms * 3 // 4
     if client.world.now_ms + stall_ms >= client.until_ms:
         return
     lww.lww_checker(client.world).look()

@@ -59,9 +59,9 @@ def read_range(client: SimClient) -> Lane:
     start, stop = NUMBERS.start + rng.randrange(8), NUMBERS.stop - rng.randrange(8)
     query = Query(rng.choice(HEADS), start, stop, rng.random() < 0.5, rng.choice((1, 2, 4, None)))
 
-    calls = SimulatedBucket(client, profile=client.habit).calls
+    calls = SimulatedBucket(client, profile=client.profile).calls
     calls.group_prefix = query.head
-    r: Level | None = None if client.habit.always_available else "quorum"  # R must not degrade
+    r: Level | None = None if client.profile.always_available else "quorum"  # R must not degrade
     span = ranges.span_of(start, stop, reverse=query.reverse)
     walk = calls.range(span, query.limit, ReadArgs(r=r, pr="quorum"))
     began_ms = world.now_ms
@@ -70,7 +70,7 @@ def read_range(client: SimClient) -> Lane:
         while not walk.complete and world.now_ms < client.until_ms:
             for ops in fetch(walk):
                 if ops and ops[0].kind is m.Range and rng.random() < ANY_COORDINATOR:
-                    ops[0].pin = client.habit.via or client.any_node()
+                    ops[0].pin = client.profile.via or client.any_node()
                 yield ops
             items += iter(walk.take, None)
     except DynamoError:

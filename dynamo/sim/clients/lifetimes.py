@@ -69,7 +69,7 @@ def expire(client: SimClient) -> Lane:
     lww.lww_checker(client.world).look()
     levels = rng.choice((STRICT, STRICT, OWN_LEVELS, ONE_NODE, ONE_NODE))
     call = ObservedCall.new(client, levels, is_separate=True)
-    if levels is ONE_NODE and not client.habit.via:
+    if levels is ONE_NODE and not client.profile.via:
         call.pin = _running_node(client)
     yield from put(client, key, None, [], ttl_ms=ttl_ms, call=call)
     client.fork(_follow(client, key), 0)
@@ -125,7 +125,7 @@ def _delete(client: SimClient, key: bytes) -> Lane:
     lww.lww_checker(client.world).look()
     call = ObservedCall.new(client, STRICT, is_separate=True)
     call.is_queued = False
-    if not client.habit.via:
+    if not client.profile.via:
         call.pin = _running_node(client)
     yield from put(client, key, None, delete=True, call=call)
 

@@ -22,7 +22,7 @@ def overtake(client: SimClient) -> Lane:
     site = world.network.site_of(client.any_node())
     all_replicas = world.table.owners(ring.partition_of(key, world.config.partitions))
     replicas = [name for name in all_replicas if world.network.site_of(name) == site]
-    if len(replicas) < 2 or client.habit.via:
+    if len(replicas) < 2 or client.profile.via:
         return
     lww.lww_checker(world).look()
     first, second = (ObservedCall.new(client, is_separate=True) for _ in range(2))

@@ -47,7 +47,7 @@ def _stale_replicas(client: SimClient, key: bytes) -> list[str]:
         values = [x for obj in host.disk.held(storage_key) for x in dvv.values_of(dvv.decode(obj))]
         if values and max(map(dvv.end_ms, values)) <= world.now_ms + host.wall_ms:
             stale.append(name)
-    site, via = client.habit.site, client.habit.via
+    site, via = client.profile.site, client.profile.via
     return [x for x in stale if site in ("", world.network.site_of(x)) and via in ("", x)]
 
 

@@ -59,7 +59,7 @@ class UnlabelledCall(OpaqueCall):
 def retry(client: SimClient) -> Lane:
     """Write a key again after a timeout. Another process may have put the same value meanwhile."""
     rng, key = client.rng, REPEATS_PREFIX + client.new_uid().encode()
-    short_timeout = replace(client.habit, timeout_ms=rng.randint(1, SHORT_TIMEOUT_MS_MAX))
+    short_timeout = replace(client.profile, timeout_ms=rng.randint(1, SHORT_TIMEOUT_MS_MAX))
     yield from put(client, key, BLANK, b"first", call=UnlabelledCall(client, short_timeout))
     if rng.random() < 0.5:
         other = UnlabelledCall.new(client, is_separate=True)

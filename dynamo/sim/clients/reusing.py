@@ -38,7 +38,7 @@ def reuse(client: SimClient) -> Lane:
     if (delete := (yield from _delete(client, first))) is None:
         return
     boot_counts = {host.name: host.lives for host in replicas}
-    down = [x for x in replicas if x.node is None and client.habit.via in ("", x.name)][:1]
+    down = [x for x in replicas if x.node is None and client.profile.via in ("", x.name)][:1]
     yield from _wait(
         client, RESTART_WAIT_MS, lambda: all(x.node and not x.node.cluster.closed for x in down)
     )

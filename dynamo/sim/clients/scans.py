@@ -32,7 +32,7 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
     began_ms = world.now_ms
     keys = oracle.keys()
     due = [key for key in keys if groups.matches(key, prefix) and oracle.of(key).strict]
-    profile = replace(client.habit, timeout_ms=timeout_ms, tries=OPTIONS.tries)
+    profile = replace(client.profile, timeout_ms=timeout_ms, tries=OPTIONS.tries)
     is_default = profile.always_available or profile.via  # the default R must not degrade
     kind = SimulatedCalls if is_default else StrictReadCalls
     calls = SimulatedBucket(client, kind, profile).calls

@@ -48,8 +48,10 @@ def script(client: SimClient) -> Lane:
 
 def _new_client(parent: SimClient) -> SimClient:
     """Start a client that runs one action. Some use `via=`, as behind a load balancer."""
-    via = parent.any_node() if parent.rng.random() < 0.5 else parent.habit.via
-    profile = replace(parent.habit, acts=1, lanes=1, pace_ms=0, via=via, pinned="", wandering=False)
+    via = parent.any_node() if parent.rng.random() < 0.5 else parent.profile.via
+    profile = replace(
+        parent.profile, acts=1, lanes=1, pace_ms=0, via=via, pinned="", wandering=False
+    )
     parent.world.mark("put by a new client")
     name = parent.new_uid().replace(".", "+")
     return SimClient(name, profile, parent.world, parent.rng, parent.world.now_ms + 2)

@@ -117,7 +117,7 @@ class SimClient(Caller):
         self, name: str, profile: ClientProfile, world: World, rng: random.Random, until_ms: int
     ) -> None:
         super().__init__(name, world, rng, profile.via, profile.site)
-        self.habit = profile
+        self.profile = profile
         self.counts = {OK: 0, FAIL: 0, INFO: 0}
         self.oracle = world.oracle
         self.last = ""  # loner: its last write, if that was acknowledged
@@ -146,7 +146,7 @@ class SimClient(Caller):
     def begin(self, at_ms: int, act: Callable[[SimClient], Lane]) -> None:
         """Start acting at `at_ms`; `act` chooses what a lane does next."""
         self._next = act
-        lanes = 1 if self.habit.pace_ms else self.habit.lanes
+        lanes = 1 if self.profile.pace_ms else self.profile.lanes
         for i in range(lanes):
             self._sleep(at_ms + i, None)
         self.world.attend(self)
@@ -185,7 +185,7 @@ class SimClient(Caller):
                 due.append(lane)
             else:
                 self._sleep(at_ms, lane)
-        with self.grouping() if self.habit.groups_calls else nullcontext():
+        with self.grouping() if self.profile.groups_calls else nullcontext():
             for lane in due:
                 self._resume(lane)
 
@@ -216,8 +216,8 @@ class SimClient(Caller):
             del self._forks[lane]
         elif wanted is None:
             self._busy -= 1
-            if not self.habit.pace_ms:
-                self._wait(self.habit.think_ms)
+            if not self.profile.pace_ms:
+                self._wait(self.profile.think_ms)
         elif isinstance(wanted, int):
             self._sleep(self.world.now_ms + wanted, lane)
         else:
@@ -225,7 +225,7 @@ class SimClient(Caller):
 
     def _start(self) -> Lane | None:
         """Return the next action, if one is due."""
-        profile = self.habit
+        profile = self.profile
         over = self.world.now_ms >= self.until_ms or bool(
             profile.acts and self._action_count >= profile.acts
         )
@@ -249,7 +249,7 @@ class SimClient(Caller):
     def _pace_ms(self) -> int:
         """Return the delay before the next action that keeps the target rate."""
         behind = self.pace.behind(self.world.now_ms)
-        return int(self.habit.pace_ms * min(max(self.habit.together - behind, 0), 20))
+        return int(self.profile.pace_ms * min(max(self.profile.together - behind, 0), 20))
 
     def _wait(self, mean_ms: int) -> None:
         self._sleep(self.world.now_ms + 1 + int(mean_ms * 2 * self.rng.random()), None)
@@ -271,7 +271,7 @@ class SimClient(Caller):
         oracle, now_ms = self.oracle, self.world.now_ms
         self._serial += 1
         self.pace.begun += _is_call(op)
-        op.pin = op.pin or self.habit.via  # where the engine sends it, for the checkers
+        op.pin = op.pin or self.profile.via  # where the engine sends it, for the checkers
         number = (self.name, self._serial)
         # A pause that is already over still takes one turn.
         oracle.begin(number, op, max(op.deadline_ms, now_ms + (op.kind is PAUSE)))
@@ -293,7 +293,7 @@ class SimClient(Caller):
 
         self.submit(op, end)
         is_cancellable = op.kind in (m.Put, m.Get) and _is_call(op)
-        if self.habit.hasty and is_cancellable and self.rng.random() < self.habit.hasty:
+        if self.profile.hasty and is_cancellable and self.rng.random() < self.profile.hasty:
             self.world.at(now_ms + self.rng.randrange(1, 40), self._cancel, op)
 
     def _register_put(self, op: Op) -> None:
@@ -325,7 +325,7 @@ class SimClient(Caller):
 
     def cancels(self, ops: list[Op]) -> bool:
         """Whether a call is cancelled, during these operations or before it gets their results."""
-        if self.habit.hasty and self.rng.random() < self.habit.hasty:
+        if self.profile.hasty and self.rng.random() < self.profile.hasty:
             self.world.mark("call cancelled between its operations")
             return True
         return any(isinstance(op.error, Cancelled) for op in ops)
@@ -335,7 +335,7 @@ class SimClient(Caller):
     def take_outgoing(self) -> list[tuple[str, list[Message]]]:
         frames = super().take_outgoing()
         for node, messages in frames:
-            if self.habit.via not in ("", self.world.clones.names.get(node, node)):
+            if self.profile.via not in ("", self.world.clones.names.get(node, node)):
                 self.oracle.accuse("I21", b"", f"{self.name} bypasses its via node to ask {node}")
             for message in messages:
                 if isinstance(message, m.Put):
@@ -377,7 +377,7 @@ class SimClient(Caller):
 
     def call_profile(self) -> ClientProfile:
         """Return the options of the next call, which usually are the client's own."""
-        profile = self.habit
+        profile = self.profile
         if profile.varied and not profile.loner and self.rng.random() < profile.varied:
             self.world.mark("call with its own options")
             return vary(self.rng, profile, self.oracle.site_count > 1)
@@ -385,13 +385,13 @@ class SimClient(Caller):
 
     def spanning(self, levels: Levels) -> Levels:
         """Return these levels, which sometimes require other sites too."""
-        if self.habit.spanning and self.rng.random() < self.habit.spanning:
+        if self.profile.spanning and self.rng.random() < self.profile.spanning:
             return levels._replace(sites=self.rng.choice((2, m.ALL)))
         return levels
 
     def levels(self, profile: ClientProfile | None = None) -> Levels:
         """Return the consistency levels for the next operation."""
-        profile = profile or self.habit
+        profile = profile or self.profile
         if not profile.mixed:
             return self.spanning(profile.levels)
         some = (0, 1, min(self.world.config.n, self.copies), m.QUORUM, m.ALL)
@@ -541,7 +541,7 @@ class SimClient(Caller):
     def on_written(self, op: Op, write: Write) -> PutResult:
         """Report a put's outcome to the oracle, and learn from its acknowledgement."""
         response, status = op.response, self.record_outcome(op, write)
-        if self.habit.loner:
+        if self.profile.loner:
             self.last = write.uid if status == OK and not write.delete else ""
         if op.error is not None:
             self.world.mark(f"answered {type(op.error).__name__}")
@@ -580,4 +580,4 @@ class SimClient(Caller):
 
     def preferred_node(self) -> str:
         """Return the only node for the next get or put, or "" if the engine chooses."""
-        return self.any_node() if self.habit.wandering else self.habit.pinned
+        return self.any_node() if self.profile.wandering else self.profile.pinned

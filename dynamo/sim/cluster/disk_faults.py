@@ -39,7 +39,7 @@ class DiskFaults:
 
     def destroy_host(self, name: str) -> None:
         self.wipe(name)
-        self._world.hosts[name].forsaken = True
+        self._world.hosts[name].is_destroyed = True
 
     def lose_power(self, name: str, kept: int) -> int:
         self._world.kill(name)

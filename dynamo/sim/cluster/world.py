@@ -169,7 +169,7 @@ class World:
     @property
     def running(self) -> list[str]:
         """The hosts that are not permanently lost, whether or not they are members or up."""
-        return [name for name, host in self.hosts.items() if not host.forsaken]
+        return [name for name, host in self.hosts.items() if not host.is_destroyed]
 
     def _learn(self, host: Host, node: Node) -> None:
         host.seen_hash = node.cluster.hash
@@ -187,7 +187,7 @@ class World:
     @property
     def trip_ms(self) -> int:
         """The maximum normal delay of a frame, including the wait for its host's turn and disk."""
-        conditions = self.network.weather
+        conditions = self.network.conditions
         return conditions.delay_ms + conditions.jitter_ms + self._work_ms + self._sync_ms
 
     @property
@@ -315,7 +315,7 @@ class World:
     def start(self, name: str) -> None:
         """Start a host's node on its current disk. Does nothing if it is running."""
         host = self.hosts[name]
-        if host.node is not None or host.forsaken:
+        if host.node is not None or host.is_destroyed:
             return
         host.lives += 1
         rng = random.Random(f"{self.seed}/node/{name}/{host.lives}")
@@ -682,9 +682,11 @@ class World:
         """Kill the node and replace its disk with an empty one. The host keeps its name."""
         self._disk_faults.wipe(name)
 
-    def forsake(self, name: str) -> None:
+    def destroy_host(self, name: str) -> None:
         """Lose a host and its disk permanently."""
         self._disk_faults.destroy_host(name)
+
+    forsake = destroy_host  # the name in earlier releases
 
     def lose_power(self, name: str, kept: int) -> int:
         """Cut the power, keeping only `kept` unsynced batches. Return the number lost."""

@@ -117,7 +117,7 @@ class LossLimits:
                 world.mark("write lost with its site")
         self._lost.update(dict.fromkeys(network.in_site(site, world.hosts)))
         remaining = [x for x in world.hosts.values() if network.site_of(x.name) != site]
-        world.census.reload_statuses(host.disk for host in remaining if not host.forsaken)
+        world.census.reload_statuses(host.disk for host in remaining if not host.is_destroyed)
         return True
 
     def may_corrupt(self, name: str, storage_key: bytes) -> bool:
@@ -178,7 +178,7 @@ class LossLimits:
         return not self._one_replica_reads(name) and all(
             host.node is not None and host.node.cluster.boots.get(name, NO_BOOT).number > then
             for host in others
-            if not host.forsaken
+            if not host.is_destroyed
         )
 
     def may_roll_back(self, name: str, old: Snapshot) -> bool:

@@ -205,19 +205,19 @@ class Nemesis:
             network.limit(network.site_of(host.name) or host.name, amount * 1_000 // 8)
 
     def _disorder(self, fault: Fault) -> bool:
-        usual = self._world.network.weather
+        usual = self._world.network.conditions
         if usual.straggle:
             return False
         disorder = replace(usual, loss=0.1, double=0.4, straggle=0.3, straggle_ms=DELAYED_MS)
-        self._world.network.weather = disorder
+        self._world.network.conditions = disorder
         self._world.note_change()
         self._later(fault.for_ms, self._end_disorder, disorder, usual)
         return True
 
     def _end_disorder(self, disorder: NetworkConditions, usual: NetworkConditions) -> None:
         self._world.note_change()
-        if self._world.network.weather is disorder:
-            self._world.network.weather = usual
+        if self._world.network.conditions is disorder:
+            self._world.network.conditions = usual
 
     def _stall(self, fault: Fault) -> bool:
         for at_ms in range(0, fault.for_ms, fault.amount_ms):
@@ -336,7 +336,7 @@ class Nemesis:
 
     def _wipe(self, fault: Fault) -> bool:
         world = self._world
-        if world.hosts[fault.host].forsaken or not self.limits.may_lose(fault.host):
+        if world.hosts[fault.host].is_destroyed or not self.limits.may_lose(fault.host):
             return False
         world.wipe(fault.host)
         world.at(world.now_ms + fault.for_ms, world.start, fault.host)

@@ -387,10 +387,10 @@ class Host:
         "down_ms",
         "drift_ppm",
         "due_ms",
-        "forsaken",
         "froze_ms",
         "frozen_for_ms",
         "highest_wall_ms",
+        "is_destroyed",
         "lives",
         "lost_ms",
         "lowest_wall_ms",
@@ -431,7 +431,7 @@ class Host:
         self.ages = frames.DelayEstimator()
         self.boots: dict[str, tuple[int, int]] = {}  # peer -> boot, when heard
         self.seen_hash = 0  # its node's cluster state hash at the world's last check
-        self.forsaken = False  # permanently lost and never restarted
+        self.is_destroyed = False  # permanently lost and never restarted
 
     def is_ghost(self, peer: str, boot: int, clock_ms: int, suspicion_ms: int) -> bool:
         """Like the server's check: whether a frame is from an earlier boot than the latest seen."""

@@ -77,9 +77,9 @@ class Network:
 
     REPLAY_KEPT = 16
 
-    def __init__(self, rng: random.Random, weather: NetworkConditions) -> None:
+    def __init__(self, rng: random.Random, conditions: NetworkConditions) -> None:
         self._rng = rng
-        self.weather = weather
+        self.conditions = conditions
         self._dropping: dict[tuple[str, str], int] = {}  # directed link -> cuts on it
         self._holding: dict[tuple[str, str], int] = {}
         self._held: dict[tuple[str, str], list[Frame]] = {}
@@ -228,17 +228,19 @@ class Network:
         return delay
 
     @property
-    def weather(self) -> NetworkConditions:
+    def conditions(self) -> NetworkConditions:
         """The current network conditions, apart from cut links."""
         return self._conditions
 
-    @weather.setter
-    def weather(self, weather: NetworkConditions) -> None:
-        self._conditions = weather
-        rates = weather.loss + weather.double + weather.replay + weather.corrupt
+    @conditions.setter
+    def conditions(self, conditions: NetworkConditions) -> None:
+        self._conditions = conditions
+        rates = conditions.loss + conditions.double + conditions.replay + conditions.corrupt
         self._every_frame_once = not rates
-        even = weather.shape == "even" and weather.jitter_ms and not weather.straggle
-        self._spread_ms = weather.jitter_ms + 1 if even else 0
+        even = conditions.shape == "even" and conditions.jitter_ms and not conditions.straggle
+        self._spread_ms = conditions.jitter_ms + 1 if even else 0
+
+    weather = conditions  # the name in earlier releases
 
     # --- cuts ---------------------------------------------------------------------------------
 
@@ -286,7 +288,7 @@ class Network:
 
     def is_clear(self) -> bool:
         """Whether no frame is lost, corrupted or much later than others."""
-        conditions = self.weather
+        conditions = self.conditions
         rates = conditions.loss + conditions.straggle + conditions.corrupt
         is_impaired = self._slow_ms or self.losses or self.bandwidths
         return not rates and conditions.shape != "tail" and not is_impaired
@@ -308,7 +310,7 @@ class Network:
 
     def heal(self, now_ms: int) -> list[Delivery]:
         """End all network faults, and deliver the held frames."""
-        self.weather = NetworkConditions()
+        self.conditions = NetworkConditions()
         self._dropping.clear()
         self._holding.clear()
         self._slow_ms.clear()

@@ -70,7 +70,7 @@ class FaultPlan(NamedTuple):
     kinds: tuple[str, ...]
     every_ms: int
     longest_ms: int
-    weather: NetworkConditions
+    conditions: NetworkConditions
 
 
 CALM = NetworkConditions(delay_ms=1, jitter_ms=3)
@@ -400,9 +400,9 @@ class SimulatedCluster:
         self.world.run_until(SETTLE_MS)
 
     def _begin_faults(self) -> None:
-        if self._plan.kinds or self._plan.weather is not CALM:
+        if self._plan.kinds or self._plan.conditions is not CALM:
             self._injecting = True
-            self.world.network.weather = self._plan.weather
+            self.world.network.conditions = self._plan.conditions
             self.world.at(self.world.now_ms, self._draw_faults)
 
     def _draw_faults(self) -> None:
@@ -428,7 +428,7 @@ class SimulatedCluster:
             self._blocked_links = []
             self._nemesis.stop()
             self.world.record("fault", "no drawn faults from here on")
-            self.world.network.weather = CALM
+            self.world.network.conditions = CALM
             self._update_links()
 
     # --- one node ---------------------------------------------------------------------------------

@@ -41,7 +41,7 @@ def fit_live_data(world: World) -> None:
 def _live_bytes(world: World) -> int:
     """Return the size of a row and a hint of each key, without what is deleted or expires soon."""
     members = [host for name, host in world.hosts.items() if world.census.inside(name)]
-    members = [host for host in members if not host.forsaken]
+    members = [host for host in members if not host.is_destroyed]
     clocks = sorted(host.wall_ms for host in members)
     soon_ms = world.now_ms + clocks[(len(clocks) - 1) // 2] + max(TTLS_MS)
     size = 0

@@ -220,7 +220,7 @@ def _load(
     """Run the clients through the fault and liveness phases, until all have finished."""
     for name in world.hosts:
         world.start(name)
-    world.network.weather = NetworkConditions()
+    world.network.conditions = NetworkConditions()
     world.run_until(300)  # let all nodes hear from each other
     with forced.suspended():
         _add_sites(scenario, world)
@@ -232,7 +232,7 @@ def _load(
         clients += stretches.clients
         with forced.suspended():
             stretches.run()
-    world.network.weather = scenario.weather
+    world.network.conditions = scenario.weather
     began_ms = world.now_ms
     until_ms = began_ms + scenario.load_ms
     pace = LoadPacer(began_ms, [x.pace_ms for x in scenario.habits if x and x.pace_ms] or [1])

@@ -30,12 +30,12 @@ class FaultSimulatedRing:
     def __init__(
         self,
         nodes: int = 3,
-        weather: NetworkConditions | None = None,
+        conditions: NetworkConditions | None = None,
         config: Config = CONFIG,
         **how: Any,
     ) -> None:
         names = [f"n{i + 1}" for i in range(nodes)]
-        network = Network(random.Random(1), weather or NetworkConditions())
+        network = Network(random.Random(1), conditions or NetworkConditions())
         self.world = World(5, names, config, network, Oracle(), **how)
         self.world.judges = []  # this client does not report its writes to the oracle
         self.client = Caller("c0", self.world, random.Random(2))
