@@ -4,8 +4,6 @@ import pytest
 
 import dynamo.sim
 
-pytestmark = pytest.mark.thorough
-
 
 def in_map(kv, change):
     with kv.map("k") as fields:
@@ -77,7 +75,6 @@ def test_a_resent_addition_does_not_return_with_its_first_node(ring, name):
     assert (value, type(value)) == (expected, type(expected))
 
 
-@pytest.mark.quick
 def test_only_the_removed_ones_of_many_resent_additions_are_absent(ring):
     calls = [lambda kv, n=n: kv.set("k").add(n, -n) for n in range(1, 13)]
     primary = fail_during(ring, *calls)

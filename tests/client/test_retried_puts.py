@@ -12,8 +12,6 @@ import dynamo
 import dynamo.sim
 from dynamo.testing import FakeClient
 
-pytestmark = pytest.mark.thorough
-
 
 @pytest.fixture
 def ring() -> Iterator[dynamo.sim.Ring]:

@@ -7,8 +7,6 @@ from dynamo.core.cluster.releases import EXPIRY_CHANGES, Releases
 from dynamo.integrations.cache import Cache
 from dynamo.sim import Ring
 
-pytestmark = pytest.mark.thorough
-
 
 @pytest.fixture(params=["newest"])
 def sites(request):

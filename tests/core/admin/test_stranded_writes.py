@@ -14,8 +14,6 @@ from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.manual.ring_changes import commit, done, stage
 from tests.support.rings.manual.sites import SiteManualRing
 
-pytestmark = pytest.mark.thorough
-
 RESTORE = "dynamo quarantine --restore"
 
 

@@ -62,6 +62,15 @@ def test_sync_does_not_cover_writes_after_its_start(ring):
     assert isinstance(ring.answer(second), m.PutOk)
 
 
+def test_a_put_with_w_1_waits_for_a_sync_that_began_after_its_write(ring):
+    first, second = ring.begin_put("a", w=1), ring.begin_put("b", w=1)
+    ring.end_syncs("n1")
+    assert isinstance(ring.answer(first), m.PutOk)
+    assert ring.answer(second) is None
+    ring.end_syncs("n1")
+    assert isinstance(ring.answer(second), m.PutOk)
+
+
 @pytest.mark.parametrize("flags", [m.SLOPPY, m.SLOPPY | m.DIRECT])
 def test_get_waits_only_for_its_own_key(ring, flags):
     ring.begin_put("a")

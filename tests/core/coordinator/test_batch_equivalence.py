@@ -269,7 +269,10 @@ def compare(scenario: str, seed: int, frames: int) -> None:
     assert 0 < separated < batched or len(manual_ring.nodes) == 1
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize(
+    "scenario",
+    [pytest.param(x, marks=pytest.mark.quick) if x == "three nodes" else x for x in SCENARIOS],
+)
 def test_batches_change_no_message_and_no_row(scenario: str) -> None:
     compare(scenario, 0, 120)
 

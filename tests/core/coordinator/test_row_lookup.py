@@ -14,8 +14,6 @@ from dynamo.sim import Ring
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.simulated.histories import DEFAULTS, delay_repairs
 
-pytestmark = pytest.mark.thorough
-
 WINDOW_S = 1.3  # as in the manual
 
 
@@ -62,6 +60,7 @@ def test_lookups_end_while_a_node_is_down_and_after_it_has_caught_up(nodes):
         assert lookups(ring, first) == 0
 
 
+@pytest.mark.thorough
 def test_lookups_end_although_the_key_is_always_being_updated():
     manual_ring = ManualRing(partitions=1, exchange_ms=300)
     node = manual_ring.nodes["n1"]
@@ -105,7 +104,6 @@ def test_the_first_step_after_a_stall_makes_a_lookup(is_suspended):
         assert kv["hits"] == 1
 
 
-@pytest.mark.quick
 def test_a_node_that_had_no_disk_space_makes_a_lookup():
     with ring_with_counter() as (ring, (first, second, _)):
         delay_repairs(ring)
@@ -142,6 +140,7 @@ def test_a_restart_does_not_let_an_increment_revive_a_cache_entry():
             cache.incr("calls")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("timeout", [0.2, 1])
 @pytest.mark.parametrize("silent_s", [0, 2, 12], ids=["up", "suspect", "down"])
 @pytest.mark.parametrize(
@@ -178,7 +177,6 @@ def test_an_update_that_needs_a_replica_waits_for_its_row_and_is_applied_once():
     assert manual_ring.merged(first, r=3) == 1
 
 
-@pytest.mark.quick
 def test_an_empty_replica_does_not_complete_a_lookup():
     manual_ring = ManualRing()
     first, second, third = manual_ring.owners()

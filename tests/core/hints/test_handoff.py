@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
@@ -240,6 +241,19 @@ def test_hint_limit_does_not_apply_to_hints_needed_for_w():
     assert isinstance(manual_ring.put(a, "w2", key=other), m.PutOk), (
         "a hint needed for W may exceed the limit"
     )
+
+
+def test_a_fallback_node_at_its_limit_stores_only_the_hint_that_is_needed_for_w():
+    """Invariant H2."""
+    manual_ring, hint_target, spare = away(hint_bytes_max=1, partitions=1)
+    first = manual_ring.owners()[0]
+    manual_ring.put(first, "v1")  # reaches the limit
+    manual_ring.put(first, "v2", key="other")
+    *_, refused = (x for _, to, x in manual_ring.sent if to == spare and type(x) is m.Replicate)
+    assert manual_ring.nodes[spare].hints.counts() == {hint_target: 1}
+    manual_ring.flying.append((first, spare, replace(refused, needed=1)))
+    manual_ring.run()
+    assert manual_ring.nodes[spare].hints.counts() == {hint_target: 2}
 
 
 def test_fallback_keeps_a_value_whose_successor_it_has_handed_off():

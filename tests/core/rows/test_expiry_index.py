@@ -17,8 +17,6 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 from tests.support.rings.manual.tombstones import collecting_ring, delete, rows
 
-pytestmark = pytest.mark.thorough
-
 QUIET_MS = 310
 HOUR_MS = 3_600_000
 
@@ -132,7 +130,6 @@ def test_rows_that_an_older_release_wrote_are_indexed_in_the_background():
     assert [*store.scan(EXPIRY), *store.scan(DUE)] == []
 
 
-@pytest.mark.quick
 def test_the_scrub_corrects_an_index_that_is_wrong():
     manual_ring = collecting_ring(3)
     for key in ("live", "deleted"):

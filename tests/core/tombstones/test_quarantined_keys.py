@@ -32,8 +32,6 @@ from tests.support.rings.manual.transport import (
     use_transport,
 )
 
-pytestmark = pytest.mark.thorough
-
 PAYLOAD = bytes([AUTO]) + msgspec.msgpack.encode(7)
 
 

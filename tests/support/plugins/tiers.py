@@ -81,7 +81,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     later = LATER_TIERS.get(selected_tier(config), ())
     if later and collection_path.match("test_*.py"):
         source = collection_path.read_text("utf-8")
-        if "@pytest.mark.quick" in source:
+        if "pytest.mark.quick" in source:
             return None
         markers = "".join(FILE_MARKERS.findall(source))
         return any(f"pytest.mark.{name}" in markers for name in later) or None
