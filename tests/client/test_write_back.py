@@ -138,6 +138,13 @@ def test_a_write_back_is_repeated_only_if_many_of_its_siblings_remain(remaining)
     assert client.last == ((m.CAUSAL, READ, 7) if repeated else (m.AUTO, READ, 19))
 
 
+def test_a_repeated_write_back_does_not_replace_a_value_that_it_has_not_read():
+    client, values = ScriptedClient(max), range(MANY_SIBLINGS)
+    conflict = m.Conflict(1, NEWER, stored(*values, 100))
+    assert client.get(get_ok(READ, *values), conflict, put_ok(b"merged")) == max(values)
+    assert client.last == (m.CAUSAL, READ, max(values))
+
+
 @pytest.mark.parametrize(
     ("context", "others"), [(LAGGING, [100]), (NEWER, [100, 9])], ids=["lagging", "resent"]
 )
