@@ -22,6 +22,7 @@ from tests.support.rings.processes.operator_ring import (
     run,
     succeed,
 )
+from tests.support.rings.processes.operator_ring import ring as ring
 
 
 class Use(NamedTuple):
