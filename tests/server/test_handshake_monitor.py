@@ -21,6 +21,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.messages import NOT_A_MEMBER
 from dynamo.core.cluster.items import NODE, AccessKeyRecord
 from dynamo.core.cluster.ring import Member
+from dynamo.server.network.peers import PEER_HOLD_MS
 from dynamo.server.security.guard import ACCEPTED, REFUSED, ZAP, require_authentication
 from dynamo.server.security.handshake_monitor import (
     CHECK_MS,
@@ -336,6 +337,7 @@ def test_rejected_node_does_not_serve_while_its_peers_are_reachable(nodes: Nodes
     nodes.run("cluster", "remove", "n4", "--yes")
     nodes.run("cluster", "commit", "--yes", "--wait")
     nodes.run("keys", "revoke", "n4")
+    time.sleep(2 * PEER_HOLD_MS / 1000)  # frames that are still queued for n4 would inform it
     nodes.start("n4")
     until = time.monotonic() + 3
     while time.monotonic() < until:  # starting immediately

@@ -80,7 +80,9 @@ def follow_the_page(operator: Operator) -> None:
     operator.write()
     continued = operator.run(UPGRADE)
     assert "Restarting n1" not in continued
-    assert continued.index("Restarting n2") < continued.index("Restarting n3")
+    before_n3 = continued[: continued.index("Restarting n3")]
+    # On a fast machine, n2 has finished its restart before the interruption.
+    assert "Restarting n2" in before_n3 or before_n3.count("already runs this wheel") == 2
     operator.run(DOCTOR)
     check_release(operator, CURRENT)
 
