@@ -210,19 +210,29 @@ def test_concurrent_reads_are_flushed_in_groups_of_32(ring: SocketFakeRing) -> N
     asyncio.run(story())
 
 
+@pytest.mark.parametrize("is_answered_during_flush", [False, True])
 def test_a_task_sends_its_next_call_in_the_loop_iteration_that_resumes_it(
-    ring: SocketFakeRing,
+    ring: SocketFakeRing, monkeypatch: pytest.MonkeyPatch, is_answered_during_flush: bool
 ) -> None:
+    events = []
+
+    def send(socket: zmq.Socket[bytes], frame: bytes, flags: int) -> None:
+        socket.send(frame, flags)
+        if b"first" in frame and is_answered_during_flush:
+            assert socket.poll(10_000)
+        if b"second" in frame:
+            events.append("sent")
+
     async def main() -> None:
         async with dynamo.connect_async(ring.url, timeout=10) as kv:
             await kv.ping()
             await kv.put("first", 1)
-            engine, unsent = kv._driver.engine, []
-            asyncio.get_running_loop().call_soon(lambda: unsent.append(len(engine.deferred)))
+            asyncio.get_running_loop().call_soon(events.append, "next iteration")
             await kv.put("second", 2)
-            assert unsent == [0]
 
+    monkeypatch.setattr(sockets, "_send", send)
     asyncio.run(main())
+    assert events[:2] == ["sent", "next iteration"]
 
 
 def test_a_batch_of_the_blocking_client_travels_in_one_frame(ring: SocketFakeRing) -> None:
