@@ -7,7 +7,7 @@ import copy
 import inspect
 import operator
 import re
-from collections.abc import Callable
+from collections.abc import AsyncIterable, Callable, Iterable, Sized
 from contextlib import closing
 from typing import Any
 
@@ -92,12 +92,20 @@ def test_a_group_is_advised_to_use_its_range(kind: type) -> None:
         with pytest.raises(AttributeError, match=r"scan\("):
             getattr(kind(), name)
         assert not hasattr(kind, name)
-    for call in (len, list):
-        with pytest.raises(dynamo.WrongType, match=r"range\(\).*count\(\)"):
-            call(kind().group("g"))
-        with pytest.raises(dynamo.WrongType, match=r"scan\("):
-            call(kind())
     assert kind()
+
+
+@pytest.mark.parametrize("call", [len, list])
+def test_a_bucket_used_as_a_collection_names_the_call(call: Any) -> None:
+    with pytest.raises(dynamo.WrongType, match=r"range\(\).*count\(\)"):
+        call(FakeClient().group("g"))
+    with pytest.raises(dynamo.WrongType, match=r"scan\("):
+        call(FakeClient())
+
+
+def test_an_asyncio_bucket_is_not_a_collection() -> None:
+    for kind in (dynamo.AsyncBucket, dynamo.AsyncClient, FakeAsyncClient):
+        assert not issubclass(kind, (Iterable, AsyncIterable, Sized))
 
 
 @pytest.mark.parametrize(

@@ -47,7 +47,7 @@ REPLACED = {
     # A hit must let other tasks run, which the driver does.
     "        if r is pr is sites is sloppy is timeout is None "
     "and (hit := self._hit(key, default)):\n            return hit[0]\n": "",
-    "    DELETE_ALL,\n": "    DELETE_ALL, Unsupported, refuse_dict_access, refuse_iteration,\n",
+    "    DELETE_ALL,\n": "    DELETE_ALL, Unsupported, refuse_dict_access,\n",
 }
 DOCSTRINGS = {
     "Bucket": "A namespace of keys, with the methods of `Bucket` as coroutines.",
@@ -78,10 +78,7 @@ BLOCKING_ONLY = (
     if not TYPE_CHECKING:
         clear = Unsupported("clear", DELETE_ALL)
         __getitem__ = __setitem__ = __delitem__ = __contains__ = refuse_dict_access
-        __len__ = __iter__ = __aiter__ = refuse_iteration
-
-        def __bool__(self) -> bool:
-            return True
+        __iter__ = None
 
 
 """,

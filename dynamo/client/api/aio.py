@@ -26,7 +26,6 @@ from dynamo.client.api.unsupported import (
     one_key,
     only_a_key,
     refuse_dict_access,
-    refuse_iteration,
 )
 from dynamo.client.api.watch_iterators import RETRY_FOR, AsyncWatch
 from dynamo.client.calls import buckets, clearing, conditional, operations, writing
@@ -640,10 +639,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     if not TYPE_CHECKING:
         clear = Unsupported("clear", DELETE_ALL)
         __getitem__ = __setitem__ = __delitem__ = __contains__ = refuse_dict_access
-        __len__ = __iter__ = __aiter__ = refuse_iteration
-
-        def __bool__(self) -> bool:
-            return True
+        __iter__ = None
 
 
 class AsyncClient(AsyncBucket[Any]):

@@ -120,16 +120,6 @@ def refuse_dict_access(bucket: object, *_: object) -> NoReturn:
     )
 
 
-def refuse_iteration(bucket: object) -> NoReturn:
-    """Reject `len(kv)`, `for` and `async for` on an asyncio client."""
-    raise WrongType(
-        "an asyncio client does not support len() or iteration",
-        hint="Use `async for entry in group.range()`, or `await group.count()`"
-        if _is_group(bucket)
-        else "Use `async for entry in kv.scan(prefix)`",
-    )
-
-
 def created_by(factory: str, **first: type) -> Callable[[F], F]:
     """Make a constructor name `factory`, unless its first argument has the given name and type."""
     ((name, kind),) = first.items()
