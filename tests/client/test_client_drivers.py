@@ -235,6 +235,36 @@ def test_a_task_sends_its_next_call_in_the_loop_iteration_that_resumes_it(
     assert events[:2] == ["sent", "next iteration"]
 
 
+def test_calls_time_out_while_every_flush_completes_another_call(
+    ring: SocketFakeRing, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def answer(node: str, message: Message) -> Any:
+        return None if b"lost" in getattr(message, "key", b"") else NotImplemented
+
+    def send(socket: zmq.Socket[bytes], frame: bytes, flags: int) -> None:
+        socket.send(frame, flags)
+        if b"busy" in frame:
+            assert socket.poll(10_000)
+
+    async def main() -> None:
+        async with dynamo.connect_async(ring.url, timeout=60) as kv:
+            await kv.put("busy", 0)
+            for n in range(3):  # each timeout uses up the timer, so it must be armed again
+                lost = asyncio.create_task(kv.put(f"lost{n}", 0, timeout=0.05))
+                await kv.put("busy", 0)  # lets the task start
+                overdue_at, later_calls = time.monotonic() + 0.1, 0
+                while not lost.done():
+                    later_calls += time.monotonic() > overdue_at
+                    assert later_calls < 10, "the deadline has passed, but the call continues"
+                    await kv.put("busy", 0)
+                assert isinstance(lost.exception(), dynamo.QuorumTimeout)
+
+    ignore_stalls(monkeypatch)
+    ring.answer = answer
+    monkeypatch.setattr(sockets, "_send", send)
+    asyncio.run(main())
+
+
 def test_a_batch_of_the_blocking_client_travels_in_one_frame(ring: SocketFakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
         kv.put_many({f"first{i}": i for i in range(100)})  # this one has a smaller window
