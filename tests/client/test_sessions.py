@@ -187,3 +187,20 @@ def test_a_session_can_be_sent_to_another_process() -> None:
     again = pickle.loads(pickle.dumps(session))
     assert again.memory.min_versions == session.memory.min_versions != {}
     assert again.memory._limit == 7
+
+
+@pytest.mark.quick
+def test_session_reads_its_own_write_that_has_an_older_sibling() -> None:
+    with dynamo.sim.Ring(nodes=3, seed=1) as ring:
+        here = ring.client(via="n1", w=1)
+        here.put("k", "old", w="all")
+        ring.partition({"n1"}, {"n2", "n3"})
+        ring.advance(10)
+        session = Session()
+        here.put("k", "other", context=None)
+        here.with_session(session).put("k", "mine", context=None)
+        there = ring.client(via="n2", r=1).with_session(session)
+        with pytest.raises(dynamo.StaleRead):
+            there.read("k", timeout=0.5)
+        ring.heal()
+        assert "mine" in there.read("k", timeout=10).siblings

@@ -23,7 +23,7 @@ from dynamo.client.calls.batch import Flow, Key, Progress, batch
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.conditional import Target, covers_values, overtaken, put_if_same
 from dynamo.client.calls.overwrite import next_round, overwrite
-from dynamo.client.calls.responses import own_context, response_of
+from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.scan import ScannedKey, with_pr
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol.op import PAUSE, Op
@@ -115,7 +115,7 @@ def delete_scanned(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
             op = calls.put_op(full, target.until, params, scanned.response.context)
             yield op
         if isinstance(op.response, m.PutOk):
-            calls.context_cache().wrote(full, own_context(op))
+            calls.context_cache().wrote(full, op.response.context)
             if any(old):
                 return not op.response.values
             payloads, maybe_applied = [], True  # the next read shows whether it was such a copy

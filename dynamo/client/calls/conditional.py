@@ -225,11 +225,11 @@ def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
         return False
     seen, own = contexts.get(full, calls.clock.now_ms()), own_context(op)
     if seen is None or not is_own():
-        contexts.wrote(full, own)
+        contexts.wrote(full, op.response.context)
     elif covers(peek(op.context), peek(seen.context)):
         _record_without_read(calls, key, op, contexts)
     else:  # the read has missed a version that the caller's context must still cover
-        contexts.wrote(full, own)
+        contexts.wrote(full, op.response.context)
         calls.callers.shared.record_unknown_outcome(full, contexts, op.params.payload, op.put_id)
     if not params.ttl_ms:
         yield from _check_no_expiry(calls, key, target, own)

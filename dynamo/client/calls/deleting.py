@@ -99,7 +99,7 @@ def remove_read_changes(calls: CallContext, key: Key, op: Op) -> Flow[Op]:
     context = op.response.own or op.context
     op = yield from _follow_up(calls.put_op(op.key, op.deadline_ms, params, context))
     if op.response.own:  # replacing only this state would bring back what it has removed
-        calls.context_cache().wrote(op.key, op.response.own)
+        calls.context_cache().wrote(op.key, op.response.context)
         op.response = replace(op.response, own=b"")
     return op
 

@@ -369,8 +369,9 @@ def record_write(
         shared.clear_unknown_outcomes(full)
     # 0.1.0 nodes do not send `own`, so fall back to the context that the put replaced.
     covered = response.own or op.context if values or response.overwritten else context
-    if response.overwritten:  # the caller has not seen the value that replaced its own
+    if values or response.overwritten:
         contexts.wrote(full, context)
+    if response.overwritten:  # the caller has not seen the value that replaced its own
         shared.record_context(full, context, len(values))
     elif not values or is_read:
         contexts.put(full, covered, op.ended_ms, is_read, len(values))
@@ -379,7 +380,6 @@ def record_write(
         if not contexts.updates_shared:
             shared.record_context(full, context, len(values))
     else:
-        contexts.wrote(full, covered)
         shared.record_context(full, context, len(values))
     fallbacks = {}
     if response.stand_ins:

@@ -163,7 +163,11 @@ class ContextCache:
         puts.record(sent, context)
 
     def wrote(self, key: bytes, context: bytes) -> None:
-        """Record an acknowledged put whose siblings the caller has not read."""
+        """Record an acknowledged put whose siblings the caller has not read.
+
+        `context` must be that of the whole key. One without the siblings may not cover the put,
+        because a version vector cannot skip an earlier dot of the same actor.
+        """
 
     def updated(self, key: bytes, context: bytes) -> None:
         """Record an acknowledged CRDT update, applied to a state the caller may not have seen.
