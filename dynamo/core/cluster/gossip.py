@@ -134,8 +134,10 @@ class Gossip:
         self._membership_version = -1
         # The peers that have fully replied while this node was querying all (see `rollback`).
         self.replied: dict[str, None] = {}
-        # Set by `marks`: a listener for merged ITEMS, and the time of the latest known purge.
+        # Set by `marks`: a listener for merged ITEMS, a test for items that must not arrive without
+        # the rest of their bucket, and the time of the latest known purge.
         self.on_state: Callable[[str, m.Items, int], None] = lambda sender, message, at_ms: None
+        self.needs_bucket: Callable[[Any, Any], bool] = lambda key, item: False
         self.purged_ms = 0
         self.exchanged: dict[str, int] = {}  # member -> its latest contact (see `last_contact`)
 
@@ -401,6 +403,10 @@ class Gossip:
     def _merge_items(self, sender: str, message: m.Items) -> tuple[int, int]:
         """Update the cluster state. Return the numbers of new and rejected items."""
         items = message.items
+        if message.step == NEWS and not message.buckets:
+            items = [entry for entry in items if not self.needs_bucket(*entry)]
+            if len(items) < len(message.items):
+                self.hurry([sender])
         if message.grouped:
             groups.mark_in_use(self._cluster.store, self._cluster.turn)
         if self._cluster.has_departed(self._cluster.name):

@@ -20,7 +20,8 @@ joining node starts `AHEAD` above them, because a node that does not yet know it
 sweep.
 
 A sole replica keeps its rows because it cannot be refilled; it may have lost only its marks to
-corruption.
+corruption. A node that missed a sweep may have an outdated table too, or none, so it ignores a
+pushed mark. It gets that mark in a gossip exchange, together with the partition's ownership record.
 
 A node may learn of a missed collection at any time, so it exchanges rows only with peers whose
 marks it has seen (see `row_gate`). Until that is true of every member, it blocks sweeps and does
@@ -40,6 +41,9 @@ were empty, unless the original ring has purged since.
 
 from __future__ import annotations
 
+import re
+from typing import Any
+
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.row_budget import rewrite_pause_ms
@@ -52,7 +56,7 @@ from dynamo.core.coordinator.requests import Operations
 from dynamo.core.rows.quarantine import EntryTest, written_ms
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.tombstones.outdated_rows import OutdatedRows
-from dynamo.core.tombstones.row_gate import RowGate
+from dynamo.core.tombstones.row_gate import RowGate, mark_number
 from dynamo.core.values import dvv
 
 AHEAD = 1_000
@@ -62,6 +66,7 @@ KEY = b"swept/"
 PURGED_AT = b"last purge"
 CREATED_AT = b"created at"
 SKIPPED = b"skipped to grown"
+_MARK_ITEM = re.compile(r"c/([0-9]{1,5})")
 
 
 def collected(cluster: ClusterState, partition: int) -> int:
@@ -80,6 +85,7 @@ class SweepMarks:
         self._trust = trust = context.trust
         self._gossip = context.component(Gossip)
         self._gossip.on_state = self._on_state
+        self._gossip.needs_bucket = self._is_missed_mark
         self._gossip.purged_ms = int.from_bytes(context.store.get(META, PURGED_AT) or b"", "big")
         self._gate = context.component(RowGate)
         self._operations = context.component(Operations)
@@ -137,6 +143,11 @@ class SweepMarks:
         is_earlier = message.purged_ms <= self._gossip.purged_ms
         if self._cluster.newly_collected and not (is_earlier and self.is_comparing):
             self._set_purge_time(message.purged_ms)
+
+    def _is_missed_mark(self, key: Any, item: Any) -> bool:
+        """Whether a gossip item is the mark of a sweep that this disk has not recorded."""
+        match = _MARK_ITEM.fullmatch(key) if type(key) is str else None
+        return match is not None and mark_number(item) > self._swept.get(int(match[1]), 0)
 
     def _set_purge_time(self, wall_ms: int) -> None:
         if wall_ms > 0:  # it may decrease, so that a wrong clock has no lasting effect

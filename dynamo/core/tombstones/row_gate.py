@@ -92,7 +92,7 @@ class RowGate:
         theirs = {key: item for key, item in message.items if type(key) is str}
         for partition, mark in self._marks.items():
             key = f"c/{partition}"
-            if bucket_of(key) in differing and _mark_number(theirs.get(key)) < mark.number:
+            if bucket_of(key) in differing and mark_number(theirs.get(key)) < mark.number:
                 return False
         return True
 
@@ -213,6 +213,6 @@ class RowGate:
                 self._outbox.append((receiver, replace(request, timeout_ms=expires_ms - now_ms)))
 
 
-def _mark_number(item: Any) -> int:
+def mark_number(item: Any) -> int:
     """The number in a received `c/PARTITION` item, or 0 if it is absent or malformed."""
     return item[0] if isinstance(item, (list, tuple)) and item and type(item[0]) is int else 0

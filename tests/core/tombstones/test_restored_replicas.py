@@ -8,8 +8,10 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, COMPARED, META
 from dynamo.core.base.trust import CURRENT, IS_OUTDATED, Partition
+from dynamo.core.cluster.gossip import NEWS
 from dynamo.core.cluster.items import FORCED, REMOVED, CollectionMark, DesiredStatus
 from dynamo.core.cluster.membership_ops import Refusal
+from dynamo.core.cluster.releases import LEVEL
 from dynamo.core.safety import sync_status
 from dynamo.core.tombstones import quarantined_keys
 from tests.support.rings.manual.base import ManualRing
@@ -323,3 +325,35 @@ def test_quarantined_keys_are_still_counted_after_a_long_wait_for_a_replica():
     ring.start(*others)
     ring.manual_ring.run(6_000)
     assert (keys.count, ring.quarantined(restored)) == (1, ["deleted"])
+
+
+def push_only_the_mark(ring: RestoredManualRing, name: str) -> None:
+    """Start a node, and let a pushed purge mark reach it before any other cluster state."""
+    manual_ring, sender = ring.manual_ring, ring.manual_ring.nodes[ring.survivor]
+    manual_ring.isolate(name)
+    manual_ring.start(name)
+    gossip = sender.components.gossip
+    push = m.Items(
+        promise=gossip._settings,
+        life=1,
+        heard=0,
+        step=NEWS,
+        items=[["c/0", list(sender.cluster.item("c/0"))]],
+        buckets=[],
+        level=LEVEL,
+    )
+    manual_ring.flying.append((ring.survivor, name, push))
+    manual_ring.run(5)
+    manual_ring.heal()
+
+
+def test_an_empty_replica_that_gets_the_mark_before_the_table_is_not_current(ring):
+    manual_ring, (empty, *others) = ring.manual_ring, ring.replicas
+    ring.restore(*ring.replicas)
+    manual_ring.wipe(empty)
+    members = manual_ring.members
+    manual_ring.members = [x for x in members if x.name == empty]  # it is the only initial member
+    push_only_the_mark(ring, empty)
+    manual_ring.members = members
+    ring.start(*others)
+    ring.assert_serves(*LIVE, "deleted")
