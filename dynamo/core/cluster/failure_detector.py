@@ -106,11 +106,11 @@ class FailureDetector:
     # CPython looks up attributes slowly in an object that has 30 or more without slots.
     __slots__ = (
         "__dict__", "__weakref__", "_absent", "_config", "_events", "_has_clock_response", "_me",
-        "_offset_ms", "_ordinal", "_outbox", "_pace_ms", "_peers", "_ran_ms", "_relays", "_rng",
-        "_sent_ms", "_seq", "_slot_ms", "_timers", "_turn", "came_up", "catch_up", "changed",
-        "clocks", "due_ms", "has_hints", "has_hints_for", "lacks_clock", "links", "locked_out",
-        "muted", "one_way", "opinion", "outliers", "outsiders", "peers_not_up", "peers_with_hints",
-        "slow", "speed", "stats", "sync_ms", "wall_ms",
+        "_offset_ms", "_ordinal", "_outbox", "_pace_ms", "_peers", "_ran_ms", "_relays",
+        "_resumed_ms", "_rng", "_sent_ms", "_seq", "_slot_ms", "_timers", "_turn", "came_up",
+        "catch_up", "changed", "clocks", "due_ms", "has_hints", "has_hints_for", "lacks_clock",
+        "links", "locked_out", "muted", "one_way", "opinion", "outliers", "outsiders",
+        "peers_not_up", "peers_with_hints", "slow", "speed", "stats", "sync_ms", "wall_ms",
     )  # fmt: skip
 
     def __init__(self, context: NodeContext, peers: Iterable[str]) -> None:
@@ -129,7 +129,7 @@ class FailureDetector:
         self._slot_ms = context.started_ms  # the latest send time assigned to a probe
         # local sequence number -> (requester, its sequence number, target, deadline)
         self._relays: OrderedDict[int, tuple[str, int, str, int]] = OrderedDict()
-        self._ran_ms = context.started_ms
+        self._ran_ms = self._resumed_ms = context.started_ms
         self.due_ms = context.started_ms  # `run` has no work before this time
         self._seq = context.request_id_base  # so that no probe of an earlier boot matches
         self._sent_ms: dict[int, int] = {}  # the send times of recent probes, by sequence number
@@ -266,6 +266,11 @@ class FailureDetector:
         suspended_ms = self.wall_ms - now_ms - self._offset_ms
         return now_ms - self.due_ms > timeout_ms or suspended_ms > timeout_ms
 
+    def was_paused_since(self, since_ms: int) -> bool:
+        """Whether this node has been paused since then, so that it cannot time a response (L2)."""
+        is_resuming = self._turn.now_ms - self._ran_ms > self._config.probe_ms
+        return since_ms < (self._turn.now_ms if is_resuming else self._resumed_ms)
+
     def ring_time(self, now_ms: int, wall_ms: int) -> int:
         """Begin a step, and return the wall clock corrected by the clocks of peers."""
         self.wall_ms = wall_ms
@@ -369,7 +374,10 @@ class FailureDetector:
             self._forget_probes_before_jump(self._turn.now_ms)
             probed_ms = self._sent_ms.get(message.seq)
             if probed_ms is not None and probed_ms > peer.last_response.sent_ms:
-                peer.last_response = ProbeResponse(probed_ms, self._turn.now_ms - probed_ms)
+                waited_ms = self._turn.now_ms - probed_ms
+                if self.was_paused_since(probed_ms):
+                    waited_ms = peer.last_response.round_trip_ms
+                peer.last_response = ProbeResponse(probed_ms, waited_ms)
             if probed_ms is not None and 0 <= sent_at_ms - probed_ms <= late_ms:
                 one_way_ms = self.links.distant.get(sender, 0) // 2  # not part of a frame's age
                 read_ms = sent_at_ms - one_way_ms
@@ -428,6 +436,7 @@ class FailureDetector:
         stalled_ms = now_ms - self._ran_ms - self._config.probe_ms
         self._ran_ms = now_ms
         if stalled_ms > 0:  # L2
+            self._resumed_ms = now_ms
             self.links.paused()
             for peer in self._peers.values():
                 peer.heard_ms += stalled_ms

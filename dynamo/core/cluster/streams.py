@@ -372,7 +372,7 @@ class Streams:
             probe_ms = self._detector.links.lowest_ms(peer)
             stream.window.adapt(stream.acked_sizes, probe_ms)
             stream.acked_sizes = []
-        for transfer in [x for x in stream.transfers if x.expires_ms <= now_ms]:
+        for transfer in [x for x in stream.transfers if self._is_obsolete(peer, x)]:
             stream.remove(transfer)
             self._stats["frames_dropped_late"] += 1
         while stream.resend_due_ms() <= now_ms:
@@ -392,6 +392,13 @@ class Streams:
             return chunks
         self.next_due_ms = min(self.next_due_ms, due_ms)
         return chunks
+
+    def _is_obsolete(self, peer: str, transfer: _Transfer) -> bool:
+        """Whether a message has expired, or is a page for a departed node. Pages block purges."""
+        is_page = type(transfer.message) is m.KeysAre
+        return transfer.expires_ms <= self._turn.now_ms or (
+            is_page and self._cluster.has_departed(peer)
+        )
 
     def _fill_window(self, stream: _Stream) -> list[m.Chunk]:
         window, chunks = stream.window, []
@@ -443,7 +450,8 @@ class Streams:
         if transfer.received_bytes < transfer.acked_bytes:  # the peer has restarted
             stream.remove(transfer)
             return
-        stream.window.record(flight.in_flight, now_ms - flight.sent_ms)
+        if not self._detector.was_paused_since(flight.sent_ms):
+            stream.window.record(flight.in_flight, now_ms - flight.sent_ms)
         stream.newest_acked_ms = max(stream.newest_acked_ms, flight.sent_ms)
         stream.acked_sizes.append(flight.size)
         stream.end_flight(flight)

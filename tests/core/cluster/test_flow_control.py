@@ -23,3 +23,38 @@ def test_unacknowledged_hints_exceed_the_window_by_at_most_one():
     assert window.counts[HINTS] == WINDOW_BYTES_FIRST // VALUE_BYTES + 1
     manual_ring.settle()
     assert manual_ring.hints(a) == 0
+
+
+def test_a_pause_of_the_sender_does_not_count_as_a_round_trip():
+    manual_ring = ManualRing(partitions=1)
+    a, _, c = manual_ring.owners()
+    manual_ring.kill(c)
+    manual_ring.run(400)
+    manual_ring.put(a)
+    manual_ring.hold = lambda src, dst, message: type(message) is m.ReplicateOk
+    manual_ring.start(c)
+    manual_ring.run(100)
+    assert manual_ring.held
+    sender = manual_ring.nodes[a].components.sender
+    usual_ms = sender.timeout_ms(c)
+    paused = manual_ring.nodes.pop(a)
+    manual_ring.run(5_000)
+    manual_ring.nodes[a] = paused
+    manual_ring.release()
+    manual_ring.run(1)
+    assert sender.timeout_ms(c) == usual_ms  # a backlog defers anti-entropy for this long
+    assert sender.windows[c].latest_ms < 100
+
+
+def test_a_late_response_counts_as_a_round_trip():
+    manual_ring = ManualRing(partitions=1)
+    a, _, c = manual_ring.owners()
+    manual_ring.kill(c)
+    manual_ring.run(400)
+    manual_ring.put(a)
+    manual_ring.hold = lambda src, dst, message: type(message) is m.ReplicateOk
+    manual_ring.start(c)
+    manual_ring.run(2_000)
+    manual_ring.release()
+    manual_ring.run(1)
+    assert manual_ring.nodes[a].components.sender.timeout_ms(c) > 3_000

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.large_messages import LARGE_BYTES, PREVIEW_BYTES, STALL_TIMEOUTS
 from dynamo.core.cluster import streams
+from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
 from dynamo.core.cluster.releases import CHUNKS
 from tests.support.rings.manual.base import ManualRing
 
@@ -303,3 +304,32 @@ def test_an_invalid_chunk_is_counted(fields):
     manual_ring.flying.append(("n1", "n2", replace(chunk, **fields)))
     manual_ring.run()
     assert manual_ring.total("malformed") == 1
+
+
+def test_a_page_for_a_removed_node_stops_blocking_purges():
+    manual_ring = LargeValueManualRing()
+    first, last = manual_ring.nodes[manual_ring.first], manual_ring.last
+    manual_ring.put_large(w=3)
+    manual_ring.kill(last)
+    manual_ring.wipe(last)
+    manual_ring.hold_chunks(last)
+    manual_ring.kill(manual_ring.second)
+    manual_ring.start(last)
+    manual_ring.run(2_000)
+    manual_ring.kill(last)
+    assert first.streams.partitions_in_transit() == {manual_ring.partition()}
+    first.cluster.change(f"w/{last}", DesiredStatus(9, REMOVED, 1, FORCED))
+    manual_ring.run(1_000)
+    assert not first.streams.partitions_in_transit()
+
+
+def test_a_pause_of_the_sender_does_not_count_as_the_round_trip_of_a_chunk():
+    manual_ring = LargeValueManualRing(3)
+    manual_ring.hold = lambda src, dst, message: type(message) is m.ChunkOk
+    manual_ring.put_large(timeout_ms=10_000)
+    paused = manual_ring.nodes.pop(manual_ring.first)
+    manual_ring.run(3_000)
+    manual_ring.nodes[manual_ring.first] = paused
+    manual_ring.release()
+    manual_ring.run(1)
+    assert paused.streams._streams[manual_ring.last].window.round_trip_ms < 100
