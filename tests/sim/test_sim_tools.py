@@ -442,6 +442,66 @@ def test_failed_seed_is_printed_with_its_settings_timeline_and_shrink_command(
     assert out.endswith("FAILED: 1 seed of 1.\n")
 
 
+@pytest.fixture
+def seeds_run(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Replace the workers. Seeds that end in 3 fail, and the fifth to start is interrupted."""
+    seeds: list[int] = []
+
+    def outcomes(pool: SeedPool, next_job: Callable[[], Job | None]) -> Iterator[Outcome]:
+        while job := next_job():
+            seeds.append(job.seed)
+            if len(seeds) == 5:
+                raise KeyboardInterrupt
+            yield Outcome(job.seed, HUNG if job.seed % 10 == 3 else "", events=1)
+
+    monkeypatch.setattr(SeedPool, "run", outcomes)
+    return seeds
+
+
+@pytest.mark.parametrize("selection", [("--seeds", "0..9"), ("--count", "10")])
+def test_interrupted_campaign_continues_from_its_journal(
+    selection: tuple[str, str],
+    seeds_run: list[int],
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    journal = tmp_path / "run.jsonl"
+    args = ("run", *selection, "--journal", str(journal))
+    assert called(capsys, *args)[0] == 130
+    journal.write_bytes(journal.read_bytes()[:-5])  # the last line was cut off
+    for _ in range(2):
+        code, out, _ = called(capsys, *args)
+        assert (code, out.count("FAILED seed")) == (1, 1)
+        assert out.endswith("FAILED: 1 seed of 10.\n")
+    assert [seed - seeds_run[0] for seed in seeds_run] == [0, 1, 2, 3, 4, *range(3, 10)]
+
+
+@pytest.mark.parametrize(
+    ("edit", "options", "complaint"),
+    [
+        (bytes, ("--seeds", "1..2"), "another campaign: seeds from 0, profile swarm"),
+        (bytes, ("--profile", "short"), "another campaign"),
+        (lambda text: text.replace(b'"revision":"', b'"revision":"x'), (), "another campaign"),
+        (lambda text: text.replace(b'"seed":1', b'"seed":\xff'), (), "damaged in line 3"),
+        (lambda text: b"notes", (), "not a campaign journal"),
+    ],
+)
+def test_other_files_are_not_used_as_a_journal(
+    edit: Callable[[bytes], bytes],
+    options: tuple[str, ...],
+    complaint: str,
+    seeds_run: list[int],
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    journal = tmp_path / "run.jsonl"
+    assert called(capsys, "run", "--seeds", "0..1", "--journal", str(journal))[0] == 0
+    journal.write_bytes(text := edit(journal.read_bytes()))
+    code, _, err = called(capsys, "run", *options, "--journal", str(journal))
+    assert (code, journal.read_bytes(), seeds_run) == (2, text, [0, 1])
+    assert complaint in " ".join(err.split())
+
+
 @pytest.mark.parametrize(
     ("args", "complaint"),
     [

@@ -6,6 +6,8 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
     from dynamo.sim.campaigns.bug_search import BugSearch
     from dynamo.sim.campaigns.function_coverage import FunctionCoverage
     from dynamo.sim.campaigns.jobs import Job, Outcome
+    from dynamo.sim.campaigns.journal import Header, Journal
     from dynamo.sim.campaigns.totals import CampaignTotals
 
 COUNT = 200
@@ -86,6 +89,7 @@ class SeedRange(show.ParamType):
     dynamo sim run                         200 seeds, starting at a random one
     dynamo sim run --seeds 0..4999 --jobs 4
     dynamo sim run --minutes 30            run seeds for 30 minutes
+    dynamo sim run --count 2000 --journal run.jsonl      can be interrupted and run again
     dynamo sim run --bug hint-erased-on-send      inject a known bug
     dynamo sim run --seeds 0..99 --coverage       list the functions that no seed runs
     """,
@@ -123,6 +127,13 @@ class SeedRange(show.ParamType):
     is_flag=True,
     help="Count the functions of dynamo/core that ran, and list those that no seed ran.",
 )
+@click.option(
+    "--journal",
+    "journal_path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Save each seed's result in this file. If it exists, continue its campaign.",
+)
 def run(
     shell: Shell,
     seeds: range | None,
@@ -134,6 +145,7 @@ def run(
     limit: float,
     failures: int,
     with_coverage: bool,
+    journal_path: Path | None,
 ) -> int:
     """Run seeds until one violates an invariant.
 
@@ -145,6 +157,7 @@ def run(
     of 500 seeds or more misses a legal pair of features or, with --profile default, reaches less
     than 95 % of the expected rare states.
     """
+    from dynamo.sim.campaigns.journal import Header
     from dynamo.sim.campaigns.rare_states import states_of
     from dynamo.sim.campaigns.totals import CampaignTotals
     from dynamo.sim.campaigns.worker_pool import core_coverage
@@ -158,14 +171,29 @@ def run(
         require_states=profile == "default" and not plant,
         require_pairs=profile == "swarm" and not plant,
     )
+    journal, left = None, iter(chosen)
+    if journal_path is not None:
+        header = Header(revision(), profile, plant, with_coverage, chosen.start)
+        journal, start = _open_journal(journal_path, header, is_start_given=seeds is not None)
+        chosen = range(start, start + len(chosen))
+        left = _resume(shell, journal, chosen, totals)
     shell.notify(f"seeds from {chosen.start}, profile {profile}, {revision()}")
     began_s = time.monotonic()
     until_s = began_s + minutes * 60 if minutes else None
     jobs = jobs or cores()
-    next_job = _job_source(chosen, profile, plant, totals, until_s, failures, with_coverage)
+    next_job = _job_source(left, profile, plant, totals, until_s, failures, with_coverage)
     total = len(chosen) if len(chosen) < SEED_LIMIT else None
     try:
-        _campaign(shell, totals, next_job, jobs=jobs, limit=limit, start=chosen.start, total=total)
+        _campaign(
+            shell,
+            totals,
+            next_job,
+            journal,
+            jobs=jobs,
+            limit=limit,
+            start=chosen.start,
+            total=total,
+        )
         interrupted = False
     except KeyboardInterrupt:
         interrupted = True
@@ -196,8 +224,32 @@ def _seeds(seeds: range | None, count: int | None, minutes: float | None) -> ran
     return range(start, start + count)
 
 
+def _open_journal(path: Path, header: Header, is_start_given: bool) -> tuple[Journal, int]:
+    """Return the journal, and the first seed of its campaign."""
+    from dynamo.sim.campaigns.journal import Journal, JournalError
+
+    try:
+        journal = Journal(path)
+        if journal.header is not None and not is_start_given:
+            header = replace(header, start=journal.header.start)
+        journal.begin(header)
+    except (JournalError, OSError) as error:
+        raise click.BadParameter(str(error), param_hint="--journal") from None
+    return journal, header.start
+
+
+def _resume(shell: Shell, journal: Journal, seeds: range, totals: CampaignTotals) -> Iterator[int]:
+    """Count the seeds that the journal has, and return the others."""
+    for outcome in journal.outcomes.values():
+        if outcome.seed in seeds:
+            totals.add(outcome)
+            if outcome.failure and not shell.json:
+                shell.print(_failure(outcome))
+    return (seed for seed in seeds if seed not in journal.outcomes)
+
+
 def _job_source(
-    seeds: range,
+    left: Iterator[int],
     profile: str,
     bug: str,
     totals: CampaignTotals,
@@ -207,8 +259,6 @@ def _job_source(
 ) -> Callable[[], Job | None]:
     """Return a function that supplies jobs until the seed, time or failure limit is reached."""
     from dynamo.sim.campaigns.jobs import Job
-
-    left: Iterator[int] = iter(seeds)
 
     def next_job() -> Job | None:
         late = until_s is not None and time.monotonic() >= until_s
@@ -225,6 +275,7 @@ def _campaign(
     shell: Shell,
     totals: CampaignTotals,
     next_job: Callable[[], Job | None],
+    journal: Journal | None,
     *,
     jobs: int,
     limit: float,
@@ -233,29 +284,36 @@ def _campaign(
 ) -> None:
     from dynamo.sim.campaigns.worker_pool import SeedPool
 
+    earlier = totals.seeds, totals.simulated_ms
     with (
         ProgressLine(
-            shell, lambda: _progress_text(totals, total, progress_line.elapsed_s)
+            shell, lambda: _progress_text(totals, earlier, total, progress_line.elapsed_s)
         ) as progress_line,
         SeedPool(jobs, limit_s=limit, hash_seed=start) as pool,
     ):
         for outcome in pool.run(next_job):
             if outcome is not None:
+                if journal is not None:
+                    journal.append(outcome)
                 totals.add(outcome)
                 if outcome.failure and not shell.json:
                     progress_line.interrupt(_failure(outcome))
             progress_line.tick()
 
 
-def _progress_text(totals: CampaignTotals, total: int | None, elapsed_s: float) -> str:
+def _progress_text(
+    totals: CampaignTotals, earlier: tuple[int, int], total: int | None, elapsed_s: float
+) -> str:
+    """`earlier` are the seeds and the simulated milliseconds that came from a journal."""
     of = f" of {total:,}" if total else ""
-    rate = totals.seeds / elapsed_s if elapsed_s else 0.0
+    seeds, simulated_ms = totals.seeds - earlier[0], totals.simulated_ms - earlier[1]
+    rate = seeds / elapsed_s if elapsed_s else 0.0
     left = ""
     if total and rate:
         left = f" · {duration_text((total - totals.seeds) / rate)} left"
     return (
         f"{totals.seeds:,}{of} seeds · {rate:,.1f}/s · {totals.hours:,.1f} h simulated, "
-        f"{totals.simulated_ms / 1000 / (elapsed_s or 1):,.0f} x real time · "
+        f"{simulated_ms / 1000 / (elapsed_s or 1):,.0f} x real time · "
         f"{len(totals.failed)} failed{left}"
     )
 

@@ -22,6 +22,7 @@ import os
 import queue
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import threading
 import time
@@ -360,10 +361,14 @@ def _cpu_s(pid: int) -> float:
 
 
 def _environment(hash_seed: int) -> dict[str, str]:
-    """Return an environment in which the worker runs this process's code, even from a checkout."""
+    """Return an environment in which the worker runs this process's code, even from a checkout.
+
+    Where Python has mimalloc, seeds run faster with it.
+    """
     root = str(Path(__file__).resolve().parent.parent.parent.parent)
     paths = [root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     return {
+        **({"PYTHONMALLOC": "mimalloc"} if sysconfig.get_config_var("WITH_MIMALLOC") else {}),
         **os.environ,
         "PYTHONHASHSEED": str(hash_seed),
         "PYTHONPATH": os.pathsep.join(dict.fromkeys(paths)),
