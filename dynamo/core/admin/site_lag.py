@@ -51,6 +51,7 @@ class SiteLag:
         self._me = context.name
         self._turn = context.turn
         self._outbox = context.outbox
+        self._trust = context.trust
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
         self._operations = context.component(Operations)
@@ -128,9 +129,14 @@ class SiteLag:
         now_ms = max(now_ms, self._turn.now_ms)
         return {site: now_ms - at_ms + 1 for site, at_ms in times.items()}
 
+    def _is_unsynced(self) -> bool:
+        """Whether this node may lack writes. Its syncs begin only once it has checked its disk."""
+        is_checked = self._cluster.confirmed and self._trust.may_serve
+        return not is_checked or bool(self._exchange.sync_status.unsynced)
+
     def on_ask(self, sender: str, message: m.AskLag, sent_at_ms: int) -> None:
         self._update_own()
-        unsynced = int(bool(self._exchange.sync_status.unsynced) or not self._cluster.confirmed)
+        unsynced = int(self._is_unsynced())
         response = m.LagIs(
             req=message.req, view=self._view, ages_ms=self._ages(self._own), unsynced=unsynced
         )
@@ -181,7 +187,7 @@ class SiteLag:
                 known[target] = max(known.get(target, at_ms), at_ms)
 
     def _unsynced_sites(self) -> list[str]:
-        flags = self._unsynced | {self._me: len(self._exchange.sync_status.unsynced)}
+        flags = self._unsynced | {self._me: int(self._is_unsynced())}
         return sorted({self._cluster.sites.of(name) for name, flag in flags.items() if flag})
 
     def report(self, now_ms: int = 0) -> reports.Lag:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from dynamo.core.base.trust import QUARANTINE_NEEDED
 from tests.core.admin.lagging_sites import ROW_MESSAGES, put, small_sites, stop_rows
 
 pytestmark = pytest.mark.thorough
@@ -28,3 +29,12 @@ def test_a_refilled_node_reports_no_bound_until_the_other_site_has_its_rows() ->
     manual_ring.heal()
     manual_ring.until(lambda: "us" in node.components.site_lag.report()["own"])
     assert manual_ring.holders("v") == ["n1", "n2", "u1"]
+
+
+def test_no_bound_is_reported_for_a_site_whose_node_has_withdrawn_its_rows() -> None:
+    """Until its quarantine is complete, a node has not begun the syncs that would list it."""
+    manual_ring = small_sites()
+    target = manual_ring.nodes["u1"]
+    target.components.marks.run = lambda: None  # the quarantine takes a while
+    target.trust.report(QUARANTINE_NEEDED)
+    assert manual_ring.lag() is None
