@@ -2,15 +2,19 @@
 
 import random
 
+import pytest
+
 from dynamo.client.calls import operations
+from dynamo.client.calls.backlog import wait_for_backlog
 from dynamo.client.calls.call_context import ReadArgs, WriteArgs
 from dynamo.client.causality.context import AUTO
 from dynamo.client.causality.context_cache import SharedContexts
+from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.calls import ObservedCall
 from dynamo.sim.clients.client_profiles import ClientProfile
-from dynamo.sim.clients.workload import SimClient
+from dynamo.sim.clients.workload import Cancelled, SimClient
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Network, NetworkConditions
 
@@ -60,3 +64,22 @@ def test_a_held_put_that_ignores_an_earlier_read_is_reported(monkeypatch):
     monkeypatch.setattr(SharedContexts, "is_unknown", lambda self, key: True)
     (violation,) = violations(in_turn)
     assert "although its caller has read the key" in violation
+
+
+def test_the_puts_of_a_batch_count_even_if_it_is_cancelled_while_it_waits_for_a_backlog():
+    def put_and_wait(calls):
+        yield from operations.put_many(calls, {HELD: b"first"}, AUTO, WriteArgs())
+        yield from wait_for_backlog(calls.pacing(), 0, 100)
+
+    def cancel_and_write(client):
+        yield from read(client)
+        call = ObservedCall.new(client)
+        call.is_automatic = True
+        client.cancels = lambda ops: ops[0].kind is m.Ring
+        with pytest.raises(Cancelled):
+            yield from call.run(put_and_wait(call.calls))
+        call = ObservedCall.new(client)
+        call.is_automatic = True
+        yield from call.run(operations.put_many(call.calls, {HELD: b"next"}, AUTO, WriteArgs()))
+
+    assert violations(cancel_and_write) == []

@@ -362,7 +362,9 @@ class ObservedCall(SimulatedBucket):
     def _resumed(self, ops: list[Op], error: DynamoError | None) -> None:
         """Record what the call has done with its last responses, given what it does next."""
         following = {op.key: op for op in ops if op.kind in (m.Get, m.Put)}
-        is_waiting = len(following) < len(ops)  # for a pause or a status report
+        # A pause or a status report belongs to a key's call. A batch's probes for a backlog do not.
+        is_probing = all(op.kind is m.Ring and op.pin for op in ops)
+        is_waiting = len(following) < len(ops) and not is_probing
         for key, progress in self.progress.items():
             op = following.get(key)
             if progress.refused is not None and not (op and op.put_id):
