@@ -293,11 +293,14 @@ class PutIds:
             self._awaits_sync = self.is_syncing()
             if self._awaits_sync:
                 self._hold_ids_ms = now + SYNC_CHECK_MS
-        while left and (queue := self._next_queue(surplus)):
-            is_expired = now >= self._head_due_ms(queue)
-            dropped = self._drop_from(queue, left if is_expired else min(left, surplus), is_expired)
+        while max(left, surplus) > 0 and (queue := self._next_queue(surplus)):
+            is_expired, count = now >= self._head_due_ms(queue), len(superseded)
+            limit = max(left, surplus) if is_expired else surplus
+            dropped = self._drop_from(queue, limit, is_expired)
             left -= dropped
-            surplus -= dropped
+            # An id that a row holds moves to the end of `_resent`, and counts only from there.
+            is_last_resort = queue is self._resent and not is_expired
+            surplus -= dropped if is_last_resort else count - len(superseded)
         due_ms = self._first_due_ms() or now + self._memory_ms
         self.expire_due_ms = due_ms if due_ms > now else now + EXPIRE_EVERY_MS
         if len(superseded) > self._config.ids_max:

@@ -8,7 +8,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import IDS, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
-from dynamo.core.rows.put_ids import CHECKED_IDS_MAX, GROUP_IDS_MAX
+from dynamo.core.rows.put_ids import CHECKED_IDS_MAX, GROUP_IDS_MAX, marker_of
 from dynamo.core.values import dvv
 from tests.support.rings.manual.base import ManualRing, value_id
 
@@ -215,3 +215,18 @@ def test_late_dot_of_a_superseded_put_hides_its_other_dot():
     ):
         row = replica.merge(partition_of_storage_key(storage_key), storage_key, dvv.encode(clock))
     assert dvv.live(dvv.decode(row), 0, replica.superseded_ids) == [newer]
+
+
+@pytest.mark.parametrize("is_expired", [False, True])
+def test_an_id_that_a_row_holds_does_not_count_twice_as_evicted(is_expired):
+    manual_ring = ManualRing(ids_max=1)
+    first, partition = manual_ring.owners()[0], manual_ring.partition()
+    manual_ring.put(first, "held")
+    ids = manual_ring.nodes[first].replica.ids
+    ids.remember(value_id("held"), partition)
+    ids.retain_while_stored(value_id("held"), manual_ring.storage_key())
+    ids.now_ms += 10 * manual_ring.config.id_memory_ms if is_expired else 1
+    for name in ("x", "y"):
+        ids.remember(marker_of(value_id(name)), partition)
+    ids.expire()
+    assert set(ids.superseded_ids) == {value_id("held"), marker_of(value_id("y"))}
