@@ -139,7 +139,7 @@ class FailureDetector:
         self.clocks = RingTime()
         self.lacks_clock = False  # there are peers, and none has reported its clock in this boot
         self._has_clock_response = False
-        self.outsiders: frozenset[str] = frozenset()  # the peers that are not members
+        self.outsiders: frozenset[str] = frozenset()  # the non-members, which may include this node
         self.links = Links()
         self.catch_up = CatchUp(context.config, context.name, context.turn)
         self.came_up: list[str] = []
@@ -459,7 +459,8 @@ class FailureDetector:
             peer.state, self.changed[name] = DOWN, None
             self.catch_up.on_down(name)
             if name in self.outsiders:
-                self.clocks.forget(name, may_assume=len(self._peers) > len(self.outsiders))
+                is_sole_member = self.outsiders == self._peers.keys()
+                self.clocks.forget(name, may_assume=not is_sole_member)
             if not self.muted:
                 self._events.append(("down", name))
         if 0 <= peer.indirect_due_ms <= now_ms:

@@ -5,16 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
+from random import Random
 
 import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ringtime import SLACK_MS, RingTime
+from dynamo.core.node import Node
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
-from tests.support.rings.manual.base import ManualRing, never
+from tests.support.rings.manual.base import CLUSTER, ManualRing, never
 from tests.support.wrong_clocks import (
     HOUR_MS,
     SLOW_OR_FAST,
@@ -269,3 +271,26 @@ def test_the_only_reading_still_counts_after_its_node_was_removed(error_ms, is_s
         written_ms = ring.correct_ms()
         ring.client(via=first).put("key", 1, ttl=TTL_S, w=1)
         assert_safe_times(ring, first, written_ms)
+
+
+def test_a_node_that_does_not_know_the_members_yet_keeps_its_last_reading():
+    manual_ring = ManualRing(2, n=2)
+    manual_ring.epoch_ms, manual_ring.ahead_ms["n2"] = 1_600_000_000_000, -HOUR_MS
+    manual_ring.kill("n2")
+    manual_ring.wipe("n2")
+    node = manual_ring.nodes["n2"] = Node(
+        manual_ring.config,
+        manual_ring.member("n2"),
+        [],
+        CLUSTER,
+        manual_ring.stores["n2"],
+        Random(1),
+    )
+    node.cluster.merge("n/n1", manual_ring.nodes["n1"].cluster.item("n/n1"))
+    manual_ring.lose = lambda source, target, x: type(x) not in (m.Ping, m.Pong)
+    manual_ring.run(200)
+    assert "n1" in node.detector.clocks
+    manual_ring.kill("n1")
+    manual_ring.run(1_000)
+    assert "n1" not in node.detector.clocks
+    assert node.turn.latest_ms == pytest.approx(manual_ring.epoch_ms + manual_ring.now, abs=100)
