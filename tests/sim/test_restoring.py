@@ -98,9 +98,18 @@ def test_a_deleted_put_may_return_if_only_a_removed_node_has_its_other_dot(
     assert bench.numbers() == expected
 
 
-@pytest.mark.parametrize(("ttl_ms", "expected"), [(1, []), (3_600_000, ["I1"]), (0, ["I1"])])
-def test_a_clone_must_list_a_write_that_only_it_has_unless_that_has_expired(
-    ttl_ms: int, expected: list[str]
+@pytest.mark.parametrize(
+    ("ttl_ms", "lost_site", "expected"),
+    [
+        (1, "", []),
+        (3_600_000, "", ["I1"]),
+        (0, "", ["I1"]),
+        (0, "without the write", ["I1"]),
+        (0, "with the write", []),
+    ],
+)
+def test_a_clone_must_list_a_write_that_only_it_has_unless_that_was_expired_or_replicated(
+    ttl_ms: int, lost_site: str, expected: list[str]
 ) -> None:
     bench = Bench()
     world, write = bench.world, bench.world.oracle.writes["a1"]
@@ -113,6 +122,11 @@ def test_a_clone_must_list_a_write_that_only_it_has_unless_that_has_expired(
     clone = world.clones.hosts[alias]
     clone.disk.put(IDS, put.put_id, b"")
     clone.disk.commit()
+    if lost_site:
+        write.ended_ms = world.now_ms  # through the clone
+        world.oracle.note_unsent(write)
+    if lost_site == "with the write":
+        world.oracle.on_lost_sites.add(write.uid)
     world.clones._yielded_ms[alias] = 0
     world.clones._check_yielded(clone, clone.node)
     assert bench.numbers() == expected

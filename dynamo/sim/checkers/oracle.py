@@ -167,6 +167,7 @@ class Oracle:
         self.sees_disks = False  # every write that takes effect gets its `stored_ms`
         self.buckets: dict[bytes, Properties] = {}  # by the prefix of their full keys
         self.copied_to_removed: set[str] = set()  # puts with a second dot on a removed node
+        self.on_lost_sites: set[str] = set()  # unsent writes that a disk of their site had
         self.writes: dict[str, Write] = {}  # by uid
         self._keys: dict[bytes, KeyHistory] = {}
         self._shown: dict[str, int] = {}  # uid -> when a read first returned it

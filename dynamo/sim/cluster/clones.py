@@ -126,8 +126,10 @@ class Clones:
         for write in world.acks.only_on(host.disk):
             if write.key.hex() not in listed and not world.oracle.may_have_expired(write):
                 text = f"{write} exists only on the disk of {host.name}, which does not list it"
-                # It may have been copied with the disk, and then lost with its whole site.
-                is_lost = write.scope is UNSENT and write.ended_ms < self._started_ms[host.name]
+                # It may have been copied with the disk or replicated, and then lost with its site.
+                was_copied = write.ended_ms < self._started_ms[host.name]
+                was_replicated = write.uid in world.oracle.on_lost_sites
+                is_lost = write.scope is UNSENT and (was_copied or was_replicated)
                 world.oracle.accuse("I1", write.key, text, unless=Exemption.LOST_SITE.when(is_lost))
 
     def end_all(self) -> None:

@@ -115,6 +115,8 @@ class LossLimits:
             if all(len(world.acks.holders(write, x)) < quorum(len(x)) for x in lists):
                 world.oracle.note_unsent(write)
                 world.mark("write lost with its site")
+                if world.acks.holders(write, network.in_site(site, world.hosts)):
+                    world.oracle.on_lost_sites.add(write.uid)
         self._lost.update(dict.fromkeys(network.in_site(site, world.hosts)))
         remaining = [x for x in world.hosts.values() if network.site_of(x.name) != site]
         world.census.reload_statuses(host.disk for host in remaining if not host.is_destroyed)
