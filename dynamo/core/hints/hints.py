@@ -86,6 +86,7 @@ class Hints:
         self._removals: HintRemovals | None = None  # see `track_removals`
         self._unconfirmed = 0  # hints that were counted before a recount, and not found again yet
         self._recount(range(context.config.partitions))
+        self._replica.ids.on_hidden = self._add_for_hidden_value
 
     # --- storing
 
@@ -131,7 +132,22 @@ class Hints:
         if self._is_over_limit(hint_target, storage_key, wall_ms):
             self.stats["hints_refused"] += 1
             self.request_repair(hint_target)
-            return
+        else:
+            self._write_own(storage_key, hint_target, wall_ms, superseded)
+
+    def _add_for_hidden_value(self, storage_key: bytes) -> None:
+        """Send the other replicas a row that now hides a value (D5).
+
+        Anti-entropy cannot replace these hints, because it compares rows and not their put ids.
+        """
+        partition = partition_of_storage_key(storage_key)
+        if self._me in self._table.writers(partition):
+            for hint_target in self._possible_targets(partition):
+                self._write_own(storage_key, hint_target, self._replica.turn.wall_ms, ())
+
+    def _write_own(
+        self, storage_key: bytes, hint_target: str, wall_ms: int, superseded: Iterable[bytes]
+    ) -> None:
         hint_targets, since, stored, stored_ids = self.row(storage_key) or HintRow([], wall_ms, b"")
         if stored:
             # This node stored the hint as a fallback, before it became a replica. Merge in the

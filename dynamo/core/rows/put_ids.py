@@ -81,6 +81,7 @@ class PutIds:
         self._hold_ids_ms = 0  # no id expires before this time
         self._awaits_sync = False  # `is_syncing` has not been false since retention was extended
         self.is_syncing: Callable[[], bool] = lambda: False  # whether replicas are known to differ
+        self.on_hidden: Callable[[bytes], None] = lambda storage_key: None  # set by `hints`
         self.expire_due_ms = 0  # when `expire` is next due
         # Partition or ALL_PARTITIONS -> when its ids were last lost: with the disk, with a row, to
         # `ids_max`, or because a put went to another node. LOST is on disk while this is not empty.
@@ -364,6 +365,12 @@ class PutIds:
         if self._still_stored.get(put_id) != storage_key:
             self._still_stored[put_id] = storage_key
             self._store.put(META, STILL_STORED_PREFIX + put_id, storage_key)
+            self.on_hidden(storage_key)
+
+    def hidden_in(self, obj: bytes) -> list[bytes]:
+        """The ids of the values that a stored object holds, but that readers do not see."""
+        ids = dvv.ids_of(dvv.decode(obj)) if self._still_stored else ()
+        return [x for x in ids if x in self._still_stored and x in self.superseded_ids]
 
     def rows_with_hidden_values(self, limit: int) -> list[bytes]:
         """The storage keys of up to `limit` rows that may hold a value of a superseded put."""

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import IDS, OBJECTS
+from dynamo.core.base.spaces import HINTS, IDS, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
+from dynamo.core.hints.hints import SUPERSEDED_IDS_MAX
 from dynamo.core.rows.put_ids import CHECKED_IDS_MAX, GROUP_IDS_MAX, marker_of
 from dynamo.core.values import dvv
 from tests.support.rings.manual.base import ManualRing, value_id
@@ -230,3 +231,28 @@ def test_an_id_that_a_row_holds_does_not_count_twice_as_evicted(is_expired):
         ids.remember(marker_of(value_id(name)), partition)
     ids.expire()
     assert set(ids.superseded_ids) == {value_id("held"), marker_of(value_id("y"))}
+
+
+@pytest.mark.parametrize("count", [1, SUPERSEDED_IDS_MAX + 1])
+def test_a_replica_that_gets_a_row_without_its_ids_learns_which_values_are_hidden(count):
+    """D5: the second dots cannot be dropped, because their actor has an older value."""
+    manual_ring = ManualRing(hint_window_ms=1)
+    a, b, c = manual_ring.owners()
+    names = [f"resent {number}" for number in range(count)]
+    manual_ring.lose = lambda src, dst, message: type(message) not in (m.Ping, m.Pong)
+    manual_ring.put(c, "older", mode=m.BLIND, w=1, ms=3)
+    for name in names:
+        manual_ring.put(c, name, mode=m.BLIND, w=1, ms=3)
+        replaced = manual_ring.put(a, name, mode=m.BLIND, w=1, ms=3)
+    manual_ring.put(a, "successor", mode=m.CAUSAL, context=replaced.context, w=1, ms=3)
+    for name in a, c:  # the hints of these puts are lost
+        manual_ring.kill(name)
+        manual_ring.stores[name].delete_range(HINTS, b"", b"\xff")
+        manual_ring.stores[name].commit()
+        manual_ring.start(name)
+    manual_ring.lose = lambda src, dst, message: src == a and type(message) in (m.Roots, m.State)
+    manual_ring.run(3_000)
+    manual_ring.settle(3_000)
+    assert manual_ring.row(a) == manual_ring.row(b) == manual_ring.row(c)
+    assert [manual_ring.read(name) for name in (a, b, c)] == [["older", "successor"]] * 3
+    assert not any(map(manual_ring.hints, manual_ring.names))
