@@ -9,6 +9,7 @@ import pytest
 import dynamo.sim
 from dynamo.client.protocol.engine import Engine
 from dynamo.core.base import messages as m
+from dynamo.core.base.trust import WRITES_MISSED, Disk
 from dynamo.sim import run
 from dynamo.sim.checkers.disks import DotChecker
 from dynamo.sim.hardware.network import Frame
@@ -74,3 +75,19 @@ def test_application_ring_submits_a_batch_as_one_group(monkeypatch: pytest.Monke
         ring.client().put_many(dict.fromkeys("abcde", 1)).check()
         ring.run_async(lambda kv: kv.get_many(["a", "b", "c"]))
     assert [len(group) for group in groups if len(group) > 1] == [5, 3]
+
+
+@pytest.mark.parametrize("has_lost_data", [True, False])
+def test_the_core_must_converge_unless_a_late_rollback_ends_its_quorum(has_lost_data) -> None:
+    world = FaultSimulatedRing(nodes=3).world
+    phase = liveness.LivenessPhase(replace(short(1), broken=(("n3", "dead"),)), world)
+    assert phase.begin()
+    if has_lost_data:
+        world.note_loss("n2")
+    node = world.hosts["n2"].node
+    node.trust.disk = Disk.ROLLED_BACK
+    node.trust.resync(WRITES_MISSED, 0)
+    node.trust.has_work = node.turn.awake = True
+    world.wants_turn(world.hosts["n2"])
+    assert phase.await_convergence(1_000) != has_lost_data
+    assert [x.number for x in world.oracle.violations] == ([] if has_lost_data else ["I5"])

@@ -25,6 +25,7 @@ from __future__ import annotations
 import random
 
 from dynamo.client.protocol.engine import Engine
+from dynamo.core.base.trust import Disk
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.availability import CLOCK_RECOVERY_MS, has_tiny_tables
 from dynamo.sim.checkers.convergence import unsettled
@@ -78,8 +79,10 @@ class LivenessPhase:
         return bool(self.broken)
 
     def _can_spare(self, name: str) -> bool:
+        return self._has_quorums([other for other in self.core if other != name])
+
+    def _has_quorums(self, core: list[str]) -> bool:
         world = self._world
-        core = [other for other in self.core if other != name]
         replicas_of, network = world.table.owners, world.network
         return bool(core) and all(
             self._is_served(partition, network.in_site(site, replicas_of(partition)), core)
@@ -133,8 +136,11 @@ class LivenessPhase:
 
     # --- checking -----------------------------------------------------------------------------
 
-    def await_convergence(self, limit_ms: int) -> None:
-        """Wait for the core to converge on its own."""
+    def await_convergence(self, limit_ms: int) -> bool:
+        """Wait for the core to converge on its own. Return False if it has lost its quorums.
+
+        A node may detect a rollback of its disk only after the broken hosts have been chosen.
+        """
         world, core = self._world, self.core
         began_ms = world.now_ms
         while True:
@@ -142,12 +148,21 @@ class LivenessPhase:
             number, why = unsettled(world, core)
             if not number:
                 world.mark("the core came to rest without the others")
-                return
+                return True
+            if self._has_detected_rollback() and not self._has_quorums(core):
+                return False
             if world.now_ms - began_ms > limit_ms:
                 world.oracle.accuse(
                     number, b"", f"{self} is not at rest after {limit_ms} ms: {why}"
                 )
-                return
+                return True
+
+    def _has_detected_rollback(self) -> bool:
+        """Whether a node of the core has found that its disk lost data, and it really did."""
+        hosts = [self._world.hosts[name] for name in self.core]
+        return any(
+            x.lost_ms >= 0 and x.node and x.node.trust.disk is Disk.ROLLED_BACK for x in hosts
+        )
 
     def serve(self) -> None:
         """Check that every node of the core serves requests."""

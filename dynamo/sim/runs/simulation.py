@@ -312,8 +312,8 @@ def _liveness_phase(scenario: Draw, world: World, until_ms: int) -> None:
     _drain(world, until_ms)
     if alone:
         disk_space.fit_live_data(world)
-        phase.await_convergence(_convergence_limit_ms(scenario, world))
-        phase.serve()
+        if phase.await_convergence(_convergence_limit_ms(scenario, world)):
+            phase.serve()
     phase.end()
 
 
