@@ -81,9 +81,9 @@ class RingTime:
         self._assumed = [wall_ms - now_ms] if wall_ms >= SET_MS else []
         self._update_bounds()
 
-    def restore(self, median_ms: int, now_ms: int) -> None:
+    def restore(self, median_ms: int, now_ms: int, wall_ms: int) -> None:
         """Use a median from before this node's restart, until two peers report their clocks."""
-        self._restored = [median_ms - now_ms]
+        self._restored, self._own_ms = [median_ms - now_ms], wall_ms - now_ms
         self._update_bounds()
 
     def record(
@@ -94,18 +94,31 @@ class RingTime:
         `own_ms` is this node's wall clock at that time, and `median_ms` the result of the peer's
         `median`, if they are known.
         """
+        if own_ms and not self._explain_jump(peer, wall_ms - sent_at_ms, own_ms - sent_at_ms):
+            return
         self._peer_median = {peer: median_ms - sent_at_ms} if median_ms >= SET_MS else {}
-        if own_ms:
-            jump_ms, self._own_ms = own_ms - sent_at_ms - self._own_ms, own_ms - sent_at_ms
-            peer_jump_ms = wall_ms - sent_at_ms - self._offsets.get(peer, _FAR_MS)
-            if jump_ms > SLACK_MS and abs(peer_jump_ms - jump_ms) < jump_ms // 2:
-                self._offsets = {name: at + jump_ms for name, at in self._offsets.items()}
         if not SET_MS <= wall_ms < VALID_MS_MAX:
             self._offsets.pop(peer, None)
         else:
             self._offsets[peer] = wall_ms - sent_at_ms
             self._assumed = []
         self._update_bounds()
+
+    def _explain_jump(self, peer: str, offset_ms: int, own_ms: int) -> bool:
+        """Advance all readings if this one shows a suspension. Return False if it cannot tell.
+
+        A peer without an earlier reading is compared with ring time, so its clock must be right.
+        """
+        jump_ms = own_ms - self._own_ms
+        if jump_ms > SLACK_MS and self._offsets:
+            ring_ms = max(self._low_ms, min(self._own_ms, self._high_ms))
+            peer_jump_ms = offset_ms - self._offsets.get(peer, ring_ms)
+            if abs(peer_jump_ms - jump_ms) < jump_ms // 2:
+                self._offsets = {name: at + jump_ms for name, at in self._offsets.items()}
+            elif peer not in self._offsets and abs(peer_jump_ms) > jump_ms // 2:
+                return False
+        self._own_ms = own_ms
+        return True
 
     def _update_bounds(self) -> None:
         self.has_readings = bool(self._offsets)

@@ -59,7 +59,7 @@ class StartupClock:
         """Give ring time a second clock from the stored record. Call it before the first step."""
         clocks, corrected_ms = self._detector.clocks, wall_ms + self._correction_ms
         if self._offset_ms and abs(wall_ms - now_ms - self._offset_ms) <= SLACK_MS:
-            clocks.restore(corrected_ms, now_ms)
+            clocks.restore(corrected_ms, now_ms, wall_ms)
         else:
             clocks.assume(max(corrected_ms, self._saved_ms), now_ms)
 

@@ -294,3 +294,44 @@ def test_a_node_that_does_not_know_the_members_yet_keeps_its_last_reading():
     manual_ring.run(1_000)
     assert "n1" not in node.detector.clocks
     assert node.turn.latest_ms == pytest.approx(manual_ring.epoch_ms + manual_ring.now, abs=100)
+
+
+NOW_MS = 1_600_000_000_000
+
+
+def clocks_of_two_peers() -> RingTime:
+    clocks = RingTime()
+    for peer in ("n2", "n3"):
+        clocks.record(peer, NOW_MS, 0, NOW_MS)
+    return clocks
+
+
+@pytest.mark.parametrize("error_ms", [0, -HOUR_MS, HOUR_MS])
+def test_a_new_peer_does_not_hide_a_suspension(error_ms):
+    clocks, resumed_ms = clocks_of_two_peers(), NOW_MS + 3_000
+    clocks.record("n4", resumed_ms + error_ms, 0, resumed_ms)
+    assert clocks.latest(0, resumed_ms) == resumed_ms
+    clocks.record("n2", resumed_ms, 0, resumed_ms)
+    assert clocks.at(0, resumed_ms) == clocks.latest(0, resumed_ms) == resumed_ms
+
+
+def test_a_new_peer_shows_that_only_the_local_clock_has_jumped():
+    clocks = clocks_of_two_peers()
+    clocks.record("n4", NOW_MS, 0, NOW_MS + HOUR_MS)
+    assert clocks.latest(0, NOW_MS + HOUR_MS) == NOW_MS
+
+
+def test_ttl_is_not_shortened_after_a_restart_and_a_suspension_without_peers():
+    with ring_with_wrong_clock("n1", 0, nodes=3) as ring:
+        ring.client(via="n1").put("first", 1)
+        for name in ring.nodes:
+            ring.kill(name)
+        ring.start("n1")
+        ring.advance(3)
+        ring.world.pause("n1", freeze=True)
+        ring.advance(2 * TTL_S)
+        ring.world.resume("n1")
+        written_ms = ring.correct_ms()
+        ring.client(via="n1").put("key", 1, ttl=TTL_S, w=1)
+        expiries = [x[dvv.EXPIRES_MS] for x in stored_values(ring, "n1") if x[dvv.EXPIRES_MS]]
+        assert min(expiries) >= written_ms + 1_000 * TTL_S - SLACK_MS
