@@ -79,6 +79,7 @@ class PutIds:
         self._by_partition: dict[int, list[bytes]] | None = None
         self._by_partition_ms = 0  # when `_by_partition` was built
         self._hold_ids_ms = 0  # no id expires before this time
+        self._dropped_ms = -1  # when the newest id that has been dropped was superseded
         self._awaits_sync = False  # `is_syncing` has not been false since retention was extended
         self.is_syncing: Callable[[], bool] = lambda: False  # whether replicas are known to differ
         self.on_hidden: Callable[[bytes], None] = lambda storage_key: None  # set by `hints`
@@ -187,6 +188,10 @@ class PutIds:
                 self._store.put(IDS, put_id, partition.to_bytes(2) + storage_key)
                 if len(superseded) > self._config.ids_max:
                     self.expire_due_ms = 0
+
+    def may_be_superseded(self, put_id: bytes, stored_ms: int) -> bool:
+        """Whether a put of this run is superseded, or its id may have been dropped since."""
+        return put_id in self.superseded_ids or self._dropped_ms >= stored_ms
 
     def is_resent(self, put_id: bytes) -> bool:
         """Whether an id belongs to a put that is known to have been resent, or is its marker."""
@@ -347,6 +352,7 @@ class PutIds:
                 self._index(put_id, due & PARTITION_MASK, renewed_ms, self._resent)
                 continue
             self._store.delete(IDS, put_id)
+            self._dropped_ms = max(self._dropped_ms, due_ms - self._memory_ms)
             if not is_expired and not is_marker(put_id):
                 self._report_eviction(queue is self._resent)
         return dropped

@@ -429,9 +429,10 @@ def test_delayed_first_attempt_is_applied_on_a_newly_started_ring():
     assert manual_ring.merged(a) == 1
 
 
-def test_a_delayed_increment_is_not_applied_again_after_its_actor_was_retired():
+@pytest.mark.parametrize("ids_max", [1, 100])
+def test_a_delayed_increment_is_not_applied_again_after_its_actor_was_retired(ids_max):
     """It reaches a replica whose state includes it, but which has never seen its put id."""
-    manual_ring = at_work()
+    manual_ring = at_work(ids_max=ids_max)
     a, b, c = manual_ring.owners()
     manual_ring.hold = lambda src, dst, message: (src, dst, type(message)) == (a, b, m.Replicate)
     count(manual_ring, a, "p1", ms=4)
