@@ -84,7 +84,7 @@ PLANT = click.option(
 LIMIT = click.option(
     "--limit",
     type=DURATION,
-    default="60s",
+    default="10m",
     metavar="TIME",
     show_default=True,
     help="Fail a seed that runs for longer than this.",

@@ -49,7 +49,7 @@ from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outco
 from dynamo.sim.runs.features import exercised
 from dynamo.sim.runs.simulation import run
 
-LIMIT_S = 60.0
+LIMIT_S = 600.0  # the largest swarm seeds take about a minute, and longer on a slow machine
 COMMAND = ("-m", "dynamo.sim.campaigns.worker_pool")
 WALL_TIME_FACTOR = 10  # the real-time limit, as a multiple of the CPU time limit
 TICK_S = 0.2
