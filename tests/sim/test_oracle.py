@@ -592,6 +592,17 @@ def test_missing_acknowledged_set_element_is_reported():
     assert history.numbers() == ["I8"]
 
 
+def test_a_repeated_put_has_the_set_element_of_the_first():
+    history = History()
+    history.put("a1")
+    history.put("a2")
+    history.oracle.writes["a2"].repeats = "a1"
+    history.oracle.set_read(K, ["a2"], history.now_ms + 1, history.now_ms)
+    assert history.numbers() == []
+    history.oracle.set_read(K, ["a1"], history.now_ms + 1, history.now_ms)
+    assert history.numbers() == ["I8"]
+
+
 def test_low_w_set_element_may_be_lost_with_a_disk():
     history = History()
     history.put("a1")

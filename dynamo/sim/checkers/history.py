@@ -82,6 +82,7 @@ class Write:
         "past",
         "payload",
         "plain",
+        "repeats",
         "requests",
         "scope",
         "source",
@@ -120,6 +121,7 @@ class Write:
         self.unread = False  # written without reading the siblings, which may remain
         self.kept = False  # some disk has committed it
         self.change = ""  # the first write of the `modify` call that it is an attempt of
+        self.repeats = ""  # the write whose value it stores again, under a new label
         self.plain = False  # its application overwrote the key without reading it
         self.requests = 0  # sent by its client, in all rounds
         self.last_round_ms = -1  # when it last continued with the context of a conflict

@@ -591,8 +591,9 @@ class Oracle:
     def set_read(self, key: bytes, elements: Iterable[str], begun_ms: int, now_ms: int) -> None:
         """Check a strict or final read of a set that its clients merge (I8)."""
         present = dict.fromkeys(elements)
+        found = {*present, *(self.writes[uid].repeats for uid in present if uid in self.writes)}
         for write in self.of(key).writes:
-            if write.status == OK and write.ended_ms < begun_ms and write.uid not in present:
+            if write.status == OK and write.ended_ms < begun_ms and write.uid not in found:
                 text = f"the element of {write} is missing at {now_ms}"
                 self.accuse("I8", key, text, unless=self.loss_exemption(write))
         tries: dict[str, str] = {}

@@ -281,6 +281,7 @@ class ObservedCall(SimulatedBucket):
         """Check that a put is repeated only to replace its caller's own uncertain writes."""
         oracle = self._client.oracle
         self._client.world.mark("put repeated to replace its own siblings")
+        write.repeats = last.waiter
         for other in self.listed_writes(last.response):
             if other in self.writes:
                 continue
