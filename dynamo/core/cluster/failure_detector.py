@@ -379,8 +379,9 @@ class FailureDetector:
                     waited_ms = peer.last_response.round_trip_ms
                 peer.last_response = ProbeResponse(probed_ms, waited_ms)
             if probed_ms is not None and 0 <= sent_at_ms - probed_ms <= late_ms:
-                one_way_ms = self.links.distant.get(sender, 0) // 2  # not part of a frame's age
-                read_ms = sent_at_ms - one_way_ms
+                # A frame's age includes the queues that it has met, but not the distance.
+                distance_ms = min(self.links.distant.get(sender, 0), sent_at_ms - probed_ms)
+                read_ms = sent_at_ms - distance_ms // 2
                 own_ms = self.wall_ms - (self._turn.now_ms - read_ms)
                 self.clocks.record(sender, message.wall_ms, read_ms, own_ms, message.median_ms)
                 self.lacks_clock, self._has_clock_response = False, True

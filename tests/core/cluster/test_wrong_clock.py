@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from dynamo.core.base import messages as m
+from dynamo.core.cluster.links import SAMPLES
 from dynamo.core.cluster.ringtime import SLACK_MS, RingTime
 from dynamo.core.node import Node
 from dynamo.core.values import dvv
@@ -335,3 +336,21 @@ def test_ttl_is_not_shortened_after_a_restart_and_a_suspension_without_peers():
         ring.client(via="n1").put("key", 1, ttl=TTL_S, w=1)
         expiries = [x[dvv.EXPIRES_MS] for x in stored_values(ring, "n1") if x[dvv.EXPIRES_MS]]
         assert min(expiries) >= written_ms + 1_000 * TTL_S - SLACK_MS
+
+
+def test_responses_that_wait_in_a_queue_do_not_shift_ring_time():
+    """The age of a frame already includes that wait, so it must not count as distance too."""
+    manual_ring = ManualRing(probe_ms=500, probe_timeout_ms=400, suspicion_ms=8_000)
+    manual_ring.epoch_ms, node = NOW_MS, manual_ring.nodes["n1"]
+    manual_ring.hold = lambda src, dst, message: dst == "n1" and type(message) is m.Pong
+    queued = {}
+    for _ in range(500 * (SAMPLES + 2)):
+        manual_ring.step_nodes(skip_idle=True)
+        now_ms = manual_ring.now
+        queued[now_ms] = [(src, message, now_ms) for src, _, message in manual_ring.held]
+        manual_ring.held.clear()
+        if inbox := queued.pop(now_ms - 300, None):
+            node.step(now_ms, inbox, NOW_MS + now_ms)
+    manual_ring.run(1)
+    assert min(node.detector.links.distant.values()) >= 300
+    assert node.turn.wall_ms == NOW_MS + manual_ring.now
