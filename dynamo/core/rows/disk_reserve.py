@@ -1,7 +1,8 @@
 """Decides which writes may use the reserve of a full disk.
 
     reserve left     the node stores
-    over a half      tombstones and their hints; the values that a purge waits for
+    over a half      tombstones and their hints; the values that a purge waits for, and those that
+                     free at least half of their row
     over a quarter   tombstones and their hints, but only while every member is up
     less             only tombstones that free more space than they take
 
@@ -45,10 +46,11 @@ class DiskReserve:
         merged = dvv.merge(mine, dvv.decode(obj))
         if stored and merged == mine:
             return True
-        values = dvv.values_of(mine)
+        values, size = dvv.values_of(mine), len(dvv.encode(merged))
         if any(not x[dvv.FLAGS] & dvv.TOMBSTONE and x not in values for x in dvv.values_of(merged)):
-            return False
-        return self.allows_tombstone(len(stored) - len(dvv.encode(merged)))
+            frees_half = len(stored) - size >= max(size, FREED_BYTES_MIN)
+            return frees_half and self._store.reserve_left() > AMPLE_SHARE
+        return self.allows_tombstone(len(stored) - size)
 
     def allows_tombstone(self, freed_bytes: int) -> bool:
         """Return whether a tombstone may be stored that shrinks its row by `freed_bytes`."""

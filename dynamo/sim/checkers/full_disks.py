@@ -1,9 +1,9 @@
 """Checks what a node stores while another program has filled its disk.
 
 I38  A disk that is below its reserve gains no value, except through a put that its own node has
-     accepted, or through a sync, move or handover that a purge waits for. A disk without any space
-     gains no row, vote or sweep mark, and only the hints of those puts (N3). An unsynced replica,
-     which abstains, may still copy the promises of its peers.
+     accepted, through a sync, move or handover that a purge waits for, or if the value frees half
+     of its row. A disk without any space gains no row, vote or sweep mark, and only the hints of
+     those puts (N3). An unsynced replica, which abstains, may still copy the promises of its peers.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.rows.disk_reserve import AMPLE_SHARE
 from dynamo.core.tombstones import marks
 from dynamo.core.values import dvv
-from dynamo.core.values.records import intact
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.checkers.checker import Changes, Checker
 from dynamo.sim.checkers.released_values import clock_of_record
 from dynamo.sim.hardware.machine import Host
@@ -42,6 +42,9 @@ class FullDiskChecker(Checker):
             if is_ballot and _was_unsynced(host, first, int(key[2:])):
                 continue
             if space == OBJECTS and self._may_unblock_purge(host, first, key):
+                continue
+            frees_half = len(before or b"") + CHECKSUM_BYTES >= 2 * len(record or b"")
+            if space == OBJECTS and frees_half and disk.reserve_left() > AMPLE_SHARE:
                 continue
             if disk.disk_exhausted and key.startswith(_PAUSED[space]):
                 text = f"{host.name} has no disk space, but writes {key!r} in space {space}"

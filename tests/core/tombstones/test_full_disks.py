@@ -39,6 +39,18 @@ def test_full_disks_store_no_small_value_from_a_put_hint_read_or_sync():
     assert manual_ring.values(full) == ["v"]
 
 
+@pytest.mark.parametrize(("size", "is_stored"), [(10, True), (4_000, True), (6_000, False)])
+def test_a_full_disk_stores_a_value_that_frees_half_of_its_row(size, is_stored):
+    """The ring has replaced the old value, so no delete or expiry would ever free its space."""
+    manual_ring = collecting_ring()
+    first, _, full, _ = roles(manual_ring)
+    manual_ring.put(first, "o" * 10_000, put_id="old")
+    manual_ring.stores[full].disk_full = True
+    assert isinstance(manual_ring.put(first, "n" * size, put_id="new"), m.PutOk)
+    manual_ring.settle()
+    assert manual_ring.values(full) == ["n" * size if is_stored else "o" * 10_000]
+
+
 def test_a_put_that_has_waited_for_a_lookup_does_not_use_the_reserve():
     manual_ring = collecting_ring()
     first = manual_ring.owners()[0]
