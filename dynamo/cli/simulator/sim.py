@@ -30,10 +30,10 @@ from dynamo.cli.simulator.single_seed import coverage, replay, shrink
 from dynamo.client.formatting import duration_text, join_words, plural
 
 if TYPE_CHECKING:
+    from dynamo.cli.simulator.journal import Header, Journal
     from dynamo.sim.campaigns.bug_search import BugSearch
     from dynamo.sim.campaigns.function_coverage import FunctionCoverage
     from dynamo.sim.campaigns.jobs import Job, Outcome
-    from dynamo.sim.campaigns.journal import Header, Journal
     from dynamo.sim.campaigns.totals import CampaignTotals
 
 COUNT = 200
@@ -157,21 +157,13 @@ def run(
     of 500 seeds or more misses a legal pair of features or, with --profile default, reaches less
     than 95 % of the expected rare states.
     """
-    from dynamo.sim.campaigns.journal import Header
-    from dynamo.sim.campaigns.rare_states import states_of
-    from dynamo.sim.campaigns.totals import CampaignTotals
-    from dynamo.sim.campaigns.worker_pool import core_coverage
+    from dynamo.cli.simulator.journal import Header
 
     if seeds is not None and count is not None:
         raise click.UsageError("--seeds cannot be used with --count")
     chosen = _seeds(seeds, count, minutes)
     profile = profile_for(profile, plant)
-    totals = CampaignTotals(
-        states_of(profile),
-        require_states=profile == "default" and not plant,
-        require_pairs=profile == "swarm" and not plant,
-    )
-    journal, left = None, iter(chosen)
+    totals, journal, left = _new_totals(profile, plant), None, iter(chosen)
     if journal_path is not None:
         header = Header(revision(), profile, plant, with_coverage, chosen.start)
         journal, start = _open_journal(journal_path, header, is_start_given=seeds is not None)
@@ -182,18 +174,8 @@ def run(
     until_s = began_s + minutes * 60 if minutes else None
     jobs = jobs or cores()
     next_job = _job_source(left, profile, plant, totals, until_s, failures, with_coverage)
-    total = len(chosen) if len(chosen) < SEED_LIMIT else None
     try:
-        _campaign(
-            shell,
-            totals,
-            next_job,
-            journal,
-            jobs=jobs,
-            limit=limit,
-            start=chosen.start,
-            total=total,
-        )
+        _campaign(shell, totals, next_job, journal, jobs=jobs, limit=limit, seeds=chosen)
         interrupted = False
     except KeyboardInterrupt:
         interrupted = True
@@ -206,13 +188,32 @@ def run(
         "wall_s": round(time.monotonic() - began_s, 1),
         "interrupted": interrupted,
     }
+    _summarize(shell, totals, about, with_coverage)
+    return exits.INTERRUPTED if interrupted else exits.OK if totals.clean else exits.FAILED
+
+
+def _new_totals(profile: str, bug: str) -> CampaignTotals:
+    from dynamo.sim.campaigns.rare_states import states_of
+    from dynamo.sim.campaigns.totals import CampaignTotals
+
+    return CampaignTotals(
+        states_of(profile),
+        require_states=profile == "default" and not bug,
+        require_pairs=profile == "swarm" and not bug,
+    )
+
+
+def _summarize(
+    shell: Shell, totals: CampaignTotals, about: dict[str, Any], with_coverage: bool
+) -> None:
+    from dynamo.sim.campaigns.worker_pool import core_coverage
+
     functions = core_coverage(totals.functions) if with_coverage else None
     if shell.json:
         measured = {"coverage": functions.plain()} if functions else {}
         shell.emit({**totals.plain(), **about, **measured})
     else:
         _table(shell, totals, about, functions)
-    return exits.INTERRUPTED if interrupted else exits.OK if totals.clean else exits.FAILED
 
 
 def _seeds(seeds: range | None, count: int | None, minutes: float | None) -> range:
@@ -226,7 +227,7 @@ def _seeds(seeds: range | None, count: int | None, minutes: float | None) -> ran
 
 def _open_journal(path: Path, header: Header, is_start_given: bool) -> tuple[Journal, int]:
     """Return the journal, and the first seed of its campaign."""
-    from dynamo.sim.campaigns.journal import Journal, JournalError
+    from dynamo.cli.simulator.journal import Journal, JournalError
 
     try:
         journal = Journal(path)
@@ -279,17 +280,17 @@ def _campaign(
     *,
     jobs: int,
     limit: float,
-    start: int,
-    total: int | None,
+    seeds: range,
 ) -> None:
     from dynamo.sim.campaigns.worker_pool import SeedPool
 
+    total = len(seeds) if len(seeds) < SEED_LIMIT else None
     earlier = totals.seeds, totals.simulated_ms
     with (
         ProgressLine(
             shell, lambda: _progress_text(totals, earlier, total, progress_line.elapsed_s)
         ) as progress_line,
-        SeedPool(jobs, limit_s=limit, hash_seed=start) as pool,
+        SeedPool(jobs, limit_s=limit, hash_seed=seeds.start) as pool,
     ):
         for outcome in pool.run(next_job):
             if outcome is not None:
