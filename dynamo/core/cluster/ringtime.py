@@ -67,6 +67,8 @@ class RingTime:
             self.forget(peer, may_assume=True)
         if not peers:
             self._assumed, self._restored = [], []
+        elif len(peers) == 1 and self._restored:  # no third clock will ever replace it
+            self._assumed, self._restored = [] if self._offsets else self._restored, []
         self._update_bounds()
 
     def forget(self, peer: str, may_assume: bool = False) -> None:

@@ -354,3 +354,13 @@ def test_responses_that_wait_in_a_queue_do_not_shift_ring_time():
     manual_ring.run(1)
     assert min(node.detector.links.distant.values()) >= 300
     assert node.turn.wall_ms == NOW_MS + manual_ring.now
+
+
+def test_a_ring_that_shrinks_to_two_nodes_drops_the_median_from_before_a_restart():
+    clocks, slow_ms = RingTime(), NOW_MS - HOUR_MS
+    clocks.restore(NOW_MS, 0, slow_ms)
+    clocks.set_peers(["n2"])
+    assert clocks.latest(0, slow_ms) == NOW_MS
+    clocks.record("n2", NOW_MS, 0, slow_ms)
+    assert (clocks.at(0, slow_ms), clocks.latest(0, slow_ms)) == (slow_ms, NOW_MS)
+    assert not clocks.median(0, slow_ms)
