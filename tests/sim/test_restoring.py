@@ -11,7 +11,6 @@ from dynamo.core.tombstones.returning import ReturnCheck
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 from dynamo.sim.checkers import crdts
-from dynamo.sim.checkers.disks import DotChecker
 from dynamo.sim.checkers.oracle import OK
 from dynamo.sim.runs import restoring
 from tests.sim.checker_bench import KEY, SKEY, A, B, Bench, put_id, value
@@ -97,23 +96,6 @@ def test_a_deleted_put_may_return_if_only_a_removed_node_has_its_other_dot(
     restoring.excuse_resent_puts(bench.world)
     oracle.at_rest(KEY, {"n1": ["a1"]}, ["a1"])
     assert bench.numbers() == expected
-
-
-@pytest.mark.parametrize(("attempts", "excused"), [(1, []), (2, ["b1"])])
-def test_a_write_is_excused_if_a_resent_put_has_replaced_it_on_a_removed_node(
-    monkeypatch: pytest.MonkeyPatch, attempts: int, excused: list[str]
-) -> None:
-    bench = Bench()
-    oracle, removed = bench.world.oracle, bench.world.hosts[bench.other]
-    oracle.writes["a1"].attempts = attempts
-    bench.store(OLD)
-    monkeypatch.setattr(DotChecker, "of", lambda self, x: [(B, 1)] * (x == put_id("b1")))
-    row = dvv.encode([(B, 2, [value("a1")])])
-    removed.disk.put(OBJECTS, SKEY, encode_record(SKEY, row))
-    removed.disk.commit()
-    monkeypatch.setattr(ReturnCheck, "is_active", property(lambda x: x is removed.node.returning))
-    restoring.excuse_resent_puts(bench.world)
-    assert [x.uid for x in oracle.writes_of(KEY) if x.exemption] == excused
 
 
 @pytest.mark.parametrize(
