@@ -25,7 +25,8 @@ def test_unacknowledged_hints_exceed_the_window_by_at_most_one():
     assert manual_ring.hints(a) == 0
 
 
-def test_a_pause_of_the_sender_does_not_count_as_a_round_trip():
+def ring_that_holds_hint_responses():
+    """Return the ring, a node with a hint, and its target, which has just started."""
     manual_ring = ManualRing(partitions=1)
     a, _, c = manual_ring.owners()
     manual_ring.kill(c)
@@ -33,6 +34,11 @@ def test_a_pause_of_the_sender_does_not_count_as_a_round_trip():
     manual_ring.put(a)
     manual_ring.hold = lambda src, dst, message: type(message) is m.ReplicateOk
     manual_ring.start(c)
+    return manual_ring, a, c
+
+
+def test_a_pause_of_the_sender_does_not_count_as_a_round_trip():
+    manual_ring, a, c = ring_that_holds_hint_responses()
     manual_ring.run(100)
     assert manual_ring.held
     sender = manual_ring.nodes[a].components.sender
@@ -47,13 +53,7 @@ def test_a_pause_of_the_sender_does_not_count_as_a_round_trip():
 
 
 def test_a_late_response_counts_as_a_round_trip():
-    manual_ring = ManualRing(partitions=1)
-    a, _, c = manual_ring.owners()
-    manual_ring.kill(c)
-    manual_ring.run(400)
-    manual_ring.put(a)
-    manual_ring.hold = lambda src, dst, message: type(message) is m.ReplicateOk
-    manual_ring.start(c)
+    manual_ring, a, c = ring_that_holds_hint_responses()
     manual_ring.run(2_000)
     manual_ring.release()
     manual_ring.run(1)
