@@ -49,13 +49,13 @@ def check_plain(*words: str) -> None:
             raise HostRefused(f"{word!r} has unsupported characters", code="invalid_request")
 
 
-class RingIdentity(NamedTuple):
+class SecretIdentity(NamedTuple):
     """A ring's id, and the cluster tag of its messages. Either is empty if it is unknown."""
 
     id: str = ""
     tag: bytes = b""
 
-    def matches(self, other: RingIdentity) -> bool:
+    def matches(self, other: SecretIdentity) -> bool:
         return any(own and own == theirs for own, theirs in zip(self, other, strict=True))
 
 
@@ -85,7 +85,7 @@ class NodeState:
     key: bytes = field(default=b"", repr=False)
     secret: bytes = field(default=b"", repr=False)
     secret_path: str = ""
-    ring: RingIdentity = field(default_factory=RingIdentity)  # according to that secret
+    ring: SecretIdentity = field(default_factory=SecretIdentity)  # according to that secret
     files_age_s: float = float("inf")  # since the latest change of one of its three files
     restoring: str = ""  # the contents of its RESTORING file
 
@@ -125,7 +125,7 @@ class Member(NamedTuple):
 class RingView:
     """The ring that a run checks and backs up."""
 
-    identity: RingIdentity
+    identity: SecretIdentity
     members: Mapping[str, Member]
     fixed_settings: Mapping[str, object] = field(default_factory=dict)
 
@@ -146,7 +146,7 @@ class NodeFiles:
     key: bytes = field(repr=False)
     secret_name: str
     secret: bytes = field(repr=False)
-    ring: RingIdentity
+    ring: SecretIdentity
     public_key: str = ""
     fixed_settings: Mapping[str, object] = field(default_factory=dict)  # as written in the file
     effective_settings: Mapping[str, object] = field(default_factory=dict)  # with the environment

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from dynamo.hosts.model import STATE, HostRefused, NodeFiles, RingIdentity, check_plain
+from dynamo.hosts.model import STATE, HostRefused, NodeFiles, SecretIdentity, check_plain
 from dynamo.net.key_files import KeyPair
 from dynamo.osutil.textfile import decode_text, read_text
 from dynamo.server.config import ClusterSection, ConfigError, identity_of, load
@@ -77,10 +77,10 @@ def parse_key(contents: bytes) -> KeyPair | None:
     return KeyPair(public, secret) if _KEY.fullmatch(public) and _KEY.fullmatch(secret) else None
 
 
-def ring_identity(cluster_name: str, secret_file: bytes) -> RingIdentity:
+def ring_identity(cluster_name: str, secret_file: bytes) -> SecretIdentity:
     secret = parse_secret(secret_file)
     tag = identity_of(cluster_name, secret).tag if secret.is_valid() else b""
-    return RingIdentity(secret.id, tag)
+    return SecretIdentity(secret.id, tag)
 
 
 def read_node_files(file: Path, advice: str | None = None) -> NodeFiles:
@@ -114,7 +114,7 @@ def read_node_files(file: Path, advice: str | None = None) -> NodeFiles:
         key=key.read_bytes(),
         secret_name=secret.name,
         secret=secret.read_bytes(),
-        ring=RingIdentity(settings.ring_secret.id, settings.cluster.tag),
+        ring=SecretIdentity(settings.ring_secret.id, settings.cluster.tag),
         public_key=settings.key.public,
         fixed_settings=ConfigText(config).fixed_settings,
         effective_settings=effective | {"name": settings.cluster.name},

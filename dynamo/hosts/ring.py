@@ -29,7 +29,7 @@ from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import join_words, plural
 from dynamo.core.base import reports
 from dynamo.core.cluster.access import ANY_NODE
-from dynamo.hosts.model import HostError, Member, NodeFiles, Placement, RingIdentity, RingView
+from dynamo.hosts.model import HostError, Member, NodeFiles, Placement, RingView, SecretIdentity
 from dynamo.hosts.node_files import parse_key, parse_secret
 from dynamo.net.key_files import ClientKey, KeyPair
 from dynamo.server.config import ConfigError, parse_address
@@ -60,7 +60,7 @@ class Ring:
             members[name] = Member(address.host, survey.version(name), problem)
         ring_id = transport.key.ring if transport.key else ""
         tag = transport.pin.tag if transport.pin else b""
-        return RingView(RingIdentity(ring_id, tag), members, _fixed_settings(survey))
+        return RingView(SecretIdentity(ring_id, tag), members, _fixed_settings(survey))
 
     def optional_view(self) -> RingView | None:
         """Return None if the ring cannot be queried."""

@@ -10,10 +10,10 @@ from dynamo.hosts.model import (
     NodeFiles,
     NodeState,
     Placement,
-    RingIdentity,
+    SecretIdentity,
 )
 
-PRODUCTION, STAGING = RingIdentity("prod", b"p"), RingIdentity("staging", b"s")
+PRODUCTION, STAGING = SecretIdentity("prod", b"p"), SecretIdentity("staging", b"s")
 
 
 def node(name="n1", **changes):

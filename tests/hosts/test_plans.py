@@ -13,8 +13,8 @@ from dynamo.hosts.model import (
     HostRefused,
     Kind,
     Member,
-    RingIdentity,
     RingView,
+    SecretIdentity,
 )
 from dynamo.hosts.plan_restore import BackupPart
 from dynamo.hosts.plan_rolling import Goal
@@ -94,7 +94,7 @@ def test_a_node_of_another_ring_or_on_the_wrong_host_is_refused(state):
 
 
 def test_an_access_key_without_a_ring_id_identifies_the_ring_by_its_tag():
-    ring = replace(RING, identity=RingIdentity("", b"p"))
+    ring = replace(RING, identity=SecretIdentity("", b"p"))
     assert plan_rolling.plan_rolling([host()], Goal("restart"), ring).steps
     with pytest.raises(HostRefused):
         plan_rolling.check_membership(host(node(ring=STAGING)), ring)
@@ -102,7 +102,11 @@ def test_an_access_key_without_a_ring_id_identifies_the_ring_by_its_tag():
 
 @pytest.mark.parametrize(
     ("state", "reported", "errors"),
-    [(node(), "no access", {}), (node(), "", {"n1": "typo"}), (node(ring=RingIdentity()), "", {})],
+    [
+        (node(), "no access", {}),
+        (node(), "", {"n1": "typo"}),
+        (node(ring=SecretIdentity()), "", {}),
+    ],
 )
 def test_a_node_that_would_not_start_is_refused(state, reported, errors):
     ring = replace(RING, members={"n1": Member("host-n1", "1.0", reported)})
