@@ -204,3 +204,21 @@ def test_session_reads_its_own_write_that_has_an_older_sibling() -> None:
             there.read("k", timeout=0.5)
         ring.heal()
         assert "mine" in there.read("k", timeout=10).siblings
+
+
+@pytest.mark.quick
+def test_session_reads_its_own_delete_that_has_an_older_sibling() -> None:
+    with dynamo.sim.Ring(nodes=3, seed=1) as ring:
+        here = ring.client(via="n1", w=1)
+        here.put("k", "old", w="all")
+        context = here.read("k").context
+        ring.partition({"n1"}, {"n2", "n3"})
+        ring.advance(10)
+        session = Session()
+        here.put("k", "other", context=None)
+        here.with_session(session).delete("k", context=context)
+        there = ring.client(via="n2", r=1).with_session(session)
+        with pytest.raises(dynamo.StaleRead):
+            there.read("k", timeout=0.5)
+        ring.heal()
+        assert [*there.read("k", timeout=10).siblings] == ["other"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.flow_control import HINTS, WINDOW_BYTES_FIRST
 from tests.support.rings.manual.base import ManualRing
@@ -58,3 +60,22 @@ def test_a_late_response_counts_as_a_round_trip():
     manual_ring.release()
     manual_ring.run(1)
     assert manual_ring.nodes[a].components.sender.timeout_ms(c) > 3_000
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_a_probe_is_not_timed_across_a_pause_of_its_sender(is_paused):
+    manual_ring = ManualRing(partitions=1)
+    a, _, c = manual_ring.owners()
+    manual_ring.run(1_000)
+    manual_ring.hold = lambda src, dst, message: (src, dst, type(message)) == (c, a, m.Pong)
+    while not manual_ring.held:
+        manual_ring.run(1)
+    manual_ring.lose = lambda src, dst, message: (src, dst, type(message)) == (a, c, m.Ping)
+    if is_paused:
+        manual_ring.now += 400
+    else:
+        manual_ring.run(400)
+    manual_ring.release()
+    manual_ring.run(1)
+    round_trip_ms = manual_ring.nodes[a].detector.last_response(c).round_trip_ms
+    assert (round_trip_ms >= 400) != is_paused
