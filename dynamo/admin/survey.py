@@ -276,7 +276,7 @@ class Survey(NamedTuple):
             builds.setdefault(str(reply.get("build", "")), []).append(name)
         return {
             f"{version} (build {build})" if len(builds) > 1 else version: names
-            for version, builds in sorted(groups.items())
+            for version, builds in sorted(groups.items(), key=lambda x: natural_order(x[0]))
             for build, names in sorted(builds.items())
         }
 

@@ -69,6 +69,12 @@ def test_mixed_versions_are_listed_per_node(ring: FaultyFakeRing, capsys: Out) -
     assert f"the nodes run different versions: n2: 0.1.0; n1: {VERSION}" in output
 
 
+def test_versions_are_listed_in_numerical_order(ring: FaultyFakeRing, capsys: Out) -> None:
+    for name, version in (("n1", "0.10.0"), ("n2", "0.9.0"), ("n3", "0.10.1")):
+        ring.extra_status[name] = {"version": version}
+    assert "n2 runs 0.9.0; n1 runs 0.10.0; n3 runs 0.10.1" in run_text(capsys, "status")
+
+
 def test_mixed_version_ring_is_healthy_so_upgrades_can_proceed(
     ring: FaultyFakeRing, capsys: Out
 ) -> None:

@@ -23,8 +23,8 @@ INDEX = DOCS / "index.md"
 FOR_USERS = [page for page in PAGES if page.parent.name != "internals"]
 COMMIT = re.compile(r"(?<![\w./-])(?=[0-9a-f]*[0-9])(?=[0-9a-f]*[a-f])[0-9a-f]{7,40}(?![\w-])")
 RELEASE = re.compile(
-    r"(?<![\w.])v?0\.\d\.\d(?!\.?\d)"
-    r"|\b(?:before|since|until|releases?|versions?|dynamo)\s+0\.\d\b(?!\.\d|\s*(?:ms|s|%)(?!\w))",
+    r"(?<![\w.])v?0\.1?\d\.\d(?!\.?\d)"
+    r"|\b(?:before|since|until|releases?|versions?|dynamo)\s+0\.1?\d\b(?!\.\d|\s*(?:ms|s|%)(?!\w))",
     re.IGNORECASE,
 )
 # A line that a reader would type, rather than output.
@@ -82,6 +82,7 @@ def test_commit_hashes_appear_only_in_the_internals() -> None:
 def test_releases_appear_only_in_the_notes_and_the_format_table() -> None:
     sample = "In 0.4.0. Nodes before 0.3 use 10.0.0.1, 127.0.0.1 and 0.2 s, or wait until 0.5 s."
     assert RELEASE.findall(sample) == ["0.4.0", "before 0.3"]
+    assert RELEASE.findall("0.10.0, or since 0.10") == ["0.10.0", "since 0.10"]
     allowed = "release-notes.md", "upgrade-notes.md", "formats.md"
     assert matches(RELEASE, [page for page in PAGES if page.name not in allowed]) == []
     formats = (DOCS / "internals/formats.md").read_text("utf-8")

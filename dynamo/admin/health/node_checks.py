@@ -32,7 +32,7 @@ from dynamo.admin.survey import (
     describe_partition,
 )
 from dynamo.admin.transfer_space import transfer_shortage
-from dynamo.client.formatting import duration_text, join_words, key_text, plural
+from dynamo.client.formatting import duration_text, join_words, key_text, natural_order, plural
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.core.base.messages import FILLING, RETIRING
 from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED, SMALL_ONLY, UNRESOLVED
@@ -305,7 +305,8 @@ def absence_cause(survey: Survey, name: str) -> str:
         return "it is running, but the ring rejects its access key"
     if name in survey.locked_out:
         version = survey.version(name) or "an older version"
-        needed = max(x.get("release_needed", "0.4.0") for x in survey.replies.values())
+        releases = (x.get("release_needed", "0.4.0") for x in survey.replies.values())
+        needed = max(releases, key=natural_order)
         feature = "key groups" if needed == "0.4.0" else "sites or changes of N"
         return f"it runs {version}, and this ring's {feature} need {needed} or later: upgrade it"
     if refused := _refused_settings(survey, name):
