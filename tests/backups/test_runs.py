@@ -54,6 +54,20 @@ def interrupt_at(name: str, capsys: Out, *command: str) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.net
+def test_a_part_from_another_command_cannot_complete_a_backup(ring: Ring, capsys: Out) -> None:
+    for directory in "a", "b":
+        run_json(capsys, "backup", directory, "--fetch")
+    shutil.rmtree("b/n2")
+    shutil.copytree("a/n2", "b/n2")
+    (problem,) = run_json(capsys, "verify", "b", code=5)["problems"]
+    assert "mixes parts of 2 runs" in problem
+    shutil.rmtree("b/n2")
+    run_json(capsys, "backup", "b", "--fetch", "--node", "n2")
+    assert "mixes parts" in run_text(capsys, "verify", "b", code=5)[0]
+
+
+@pytest.mark.thorough
+@pytest.mark.net
 class TestRuns:
     def test_an_interrupted_run_is_resumed_or_replaced(self, ring: Ring, capsys: Out) -> None:
         interrupt_at("n3", capsys, "backup", "a", "--fetch")
@@ -71,14 +85,6 @@ class TestRuns:
         report = run_json(capsys, "backup", "b", "--fetch")
         assert (keys(capsys, "b"), len({note["run"] for note in report["nodes"]})) == (150, 1)
         assert sorted(os.listdir(report["displaced"])) == ["n1", "n2"]
-
-        shutil.rmtree("b/n2")
-        shutil.copytree("a/n2", "b/n2")
-        (problem,) = run_json(capsys, "verify", "b", code=5)["problems"]
-        assert "mixes parts of 2 runs" in problem
-        shutil.rmtree("b/n2")
-        run_json(capsys, "backup", "b", "--fetch", "--node", "n2")
-        assert "mixes parts" in run_text(capsys, "verify", "b", code=5)[0]
 
     def test_a_run_is_not_resumed_without_a_node_that_has_left(
         self, ring: Ring, capsys: Out

@@ -175,12 +175,10 @@ def test_a_staging_ring_is_restored_on_several_hosts_after_a_replacement(
             kv.bucket("prices").put("tea", "restored")
         ring.change([{"verb": "replace", "node": "n2", "by": ring.add_node("n4")}])
         run_json(capsys, "backup", str(tmp_path / "saved"), "--fetch", "--url", ring.url)
-    changes = section(PAGE, "A staging ring on several hosts").partition("\n### ")[0]
-    hosts, restore, url, disable, _, delete = re.findall("`(.*?)`", changes)
-    init, _, _, check, _ = (block.text for block in script(DRILL))
-    check = check.replace("dynamo://127.0.0.1:8001", url)
-    typed = [re.sub("--client-port.*", hosts, init), restore, check]
-    typed += [check.splitlines()[0].replace("health --wait 10m", "get tea --bucket prices")]
+    steps = section(PAGE, "A staging ring on several hosts").partition("\n### ")[0]
+    disable, _, delete = re.findall("`(.*?)`", steps.partition("\n4. ")[2])
+    typed = [block.text for block in script(steps)]
+    typed += [typed[-1].splitlines()[0].replace("health --wait 10m", "get tea --bucket prices")]
     for number, name in enumerate(("n1", "n3", "n4"), 11):
         typed += [f"ssh root@10.0.0.{number} {disable.replace('NAME', name)}"]
     printed = type_in([shell(f"{text}\n") for text in (*typed, delete)], tmp_path)

@@ -30,6 +30,7 @@ from tests.support.hosts.deployment import ring as ring
 from tests.support.hosts.stand_in_hosts import on_loopback
 
 QUORUM, SITE, PROTECT = "A quorum is lost", "A site is lost", "Protect the founding site"
+REPLACE_QUORUM = "Replace a lost quorum"
 SECRET, ADMIN_KEY = "The secret is lost", "The admin key is lost"
 SALVAGE, MOVE, RESET = "Salvage a data directory", "Move the data to a new ring", "Reset a ring"
 STAGE, NO_REPLACEMENT = "dynamo cluster replace n3 n4", ["If you have a replacement"]
@@ -41,7 +42,7 @@ pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.thorough]
 
 def test_the_page_has_no_procedure_without_a_test() -> None:
     assert [*procedures()] == [
-        *(BEFORE, NODE, REPLACE, QUORUM, SITE, PROTECT, MACHINES, WITHOUT_KEYS),
+        *(BEFORE, NODE, REPLACE, QUORUM, REPLACE_QUORUM, SITE, PROTECT, MACHINES, WITHOUT_KEYS),
         *(SECRET, ADMIN_KEY, RETURN, REVOKED, SALVAGE, MOVE, RESET),
     ]
 
@@ -131,11 +132,10 @@ def test_a_lost_quorum_is_replaced_and_a_returning_node_restores_its_writes(
     ring.write({"key5": "during the outage"}, r=1, w=1)
     skipped = "Skipped n2 and n3: data stored only on these nodes is missing."
     assert is_shown(skipped, Reader(ring).follow(QUORUM))
-    printed = Reader(ring).follow(REPLACE, last=2)
-    Reader(ring, changes={"10.0.0.4": "10.0.0.5", "prod/n4": "prod/n5"}).follow(REPLACE, 2, 2)
-    staging = [quoted("dynamo cluster replace n2"), quoted("dynamo cluster replace n3")]
-    answers = {staging[0]: "n2", staging[1]: "n3", "dynamo cluster commit": "n2 n3"}
-    printed += Reader(ring, changes={STAGE: "\n".join(staging)}, answers=answers).follow(REPLACE, 3)
+    printed = ring.run("dynamo status")
+    answers = {"dynamo cluster replace n2": "n2", "dynamo cluster replace n3": "n3"}
+    answers["dynamo cluster commit"] = "n2 n3"
+    printed += Reader(ring, answers=answers).follow(REPLACE_QUORUM)
     assert is_shown(
         """CRITICAL: n2 and n3 are down ...
         Staged replace n2 by n4, abandoning its replicas replace n3 by n5, abandoning its replicas
@@ -153,6 +153,23 @@ def test_a_lost_quorum_is_replaced_and_a_returning_node_restores_its_writes(
     assert "only on n2 and n3" in (ring.folder / "kept.jsonl").read_text()
     ring.expected["only on n2 and n3"] = [1]
     ring.verify("n1", "n4", "n5")
+
+
+@pytest.mark.heavy
+def test_a_lost_quorum_is_removed_without_replacements(ring: Deployment) -> None:
+    ring.create()
+    ring.destroy("n2", "n3")
+    ring.await_down("n2", "n3")
+    remove = quoted("dynamo cluster remove NAME")
+    changes = {
+        f"dynamo cluster replace {old} {new} --force": remove.replace("NAME", old)
+        for old, new in (("n2", "n4"), ("n3", "n5"))
+    }
+    answers = {"dynamo cluster remove n2": "n2", "dynamo cluster remove n3": "n3"}
+    answers["dynamo cluster commit"] = "n2 n3"
+    reader = Reader(ring, skip=["If you have new hosts"], changes=changes, answers=answers)
+    assert "LOSS" in reader.follow(REPLACE_QUORUM)
+    ring.check_reads()
 
 
 @pytest.mark.slow
