@@ -224,13 +224,14 @@ def test_each_redirect_leads_from_a_former_topic_to_a_current_one() -> None:
     assert {*manual.redirects().values()} - current == set()
 
 
-def test_every_topic_of_the_previous_release_still_resolves() -> None:
-    package = code_of(RELEASES["0.8.0"]) / "dynamo"
+@pytest.mark.parametrize("release", ["0.8.0", "0.9.0"])
+def test_every_topic_of_an_earlier_release_still_resolves(release: str) -> None:
+    package = code_of(RELEASES[release]) / "dynamo"
     topics = suggested_topics(package)
     for page in (package / "docs").rglob("*.md"):
         name = manual.full_name(page)
         topics |= {page.stem, name, *(f"{name}#{x.anchor}" for x in manual.sections(page))}
-    assert "operating/operate#stop-a-ring" in topics
+    assert any(topic.endswith("#stop-a-ring") for topic in topics)
     unknown = []
     for topic in sorted(topics):
         name, _, section = topic.partition("#")

@@ -12,13 +12,11 @@ from tests.support.builds.releases import RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.heavy]
 
-OLDER = {"0.4.0": RELEASES["0.4.0"], "0.9.0": "43e47f6c"}
 
-
-@pytest.fixture(scope="module", params=OLDER)
+@pytest.fixture(scope="module", params=["0.4.0", "0.9.0"])
 def ring(request):
     with pytest.MonkeyPatch.context() as patch:
-        old = code_of(OLDER[request.param])
+        old = code_of(RELEASES[request.param])
         patch.setattr(processes, "_environment", lambda: environment(old))
         with dynamo.local(nodes=1) as ring:
             yield ring

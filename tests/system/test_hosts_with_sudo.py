@@ -10,7 +10,6 @@ import sys
 
 import pytest
 
-from tests.support import ROOT
 from tests.support.docs.pages import THREE_HOSTS
 from tests.support.docs.upgrade_runbook import CURRENT, PREVIOUS
 from tests.support.hosts.debian_hosts import debian_hosts as debian_hosts
@@ -21,7 +20,7 @@ pytestmark = [pytest.mark.net, pytest.mark.heavy, pytest.mark.timeout(3600)]
 
 START = "dynamo hosts start prod/n1.toml prod/n2.toml prod/n3.toml"
 ACCEPTED, REJECTED = "rich==13.9.4", "mmh3==4.1.0"  # by the wheel
-WITH_SHELL_SCRIPT = "43e47f6c"  # 0.9.0
+WITH_SHELL_SCRIPT = "0.9.0"
 # Runs a command on a terminal, and types the password when it is asked for.
 TYPIST = """
 import os, pty, sys
@@ -137,27 +136,34 @@ def test_every_action_continues_after_an_interruption_and_loses_nothing(operator
 
 
 def use_earlier_script(operator: Operator) -> None:
-    """Deploy nodes with SQLite, on hosts that have the release of the shell script."""
-    source, wheels = operator.folder / "earlier-source", operator.folder / "earlier"
-    source.mkdir()
-    packed = subprocess.check_output(["git", "-C", ROOT, "archive", WITH_SHELL_SCRIPT])
-    subprocess.run(["tar", "-xC", source], input=packed, check=True)
-    build = [sys.executable, "-m", "pip", "-q", "wheel", "--no-deps", "-w", wheels, source]
-    subprocess.run(build, check=True)
-    operator.install(WORKSTATION, CURRENT)
+    """Deploy nodes with SQLite, with the release of the shell script on every machine."""
+    assert PREVIOUS == WITH_SHELL_SCRIPT, "`build_wheels` must also build that release"
+    operator.install(WORKSTATION, WITH_SHELL_SCRIPT)
     operator.members = (1, 2, 3)
     for number in operator.members:
-        operator.new_host(number, CURRENT)
-        reinstall = f"/opt/dynamo/bin/pip install -q --no-deps --force-reinstall {wheels}/*.whl"
-        operator.hosts.run(number, reinstall)
-    operator.run(f"cp {source}/dynamo/deploy/dynamo-hosts.sh earlier.sh")
+        operator.new_host(number, WITH_SHELL_SCRIPT)
+    operator.run("cp /opt/dynamo/bin/dynamo-hosts.sh earlier.sh")
     operator.run("dynamo config init prod --engine sqlite --hosts 10.0.0.1,10.0.0.2,10.0.0.3")
     operator.run("./earlier.sh start prod/n?.toml")
     operator.type_in(text_of(THREE_HOSTS, "4. Connect an application"))
     operator.write()
 
 
+def upgrade_with_the_earlier_script(operator: Operator) -> None:
+    """The script and the commands are older than the wheel, whose number sorts first as text."""
+    new, old = (f"{operator.folder}/wheels/dynamo_ring-{x}-*.whl" for x in (CURRENT, PREVIOUS))
+    with operator.writing():
+        operator.run(f"./earlier.sh upgrade {new} n1")
+        assert f"n1 runs {CURRENT}" in operator.run("dynamo status")
+        assert f"responding nodes run {CURRENT}" in operator.run(f"./earlier.sh upgrade {new}")
+        refusal = operator.run(f"./earlier.sh upgrade {old}", code=1)
+        assert f"has the newer release {CURRENT}" in refusal
+        assert f"responding nodes run {PREVIOUS}" in operator.run(f"./earlier.sh downgrade {old}")
+    operator.verify()
+
+
 def continue_the_earlier_script(operator: Operator) -> None:
+    operator.run(f"pip install -q {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl")
     operator.run("dynamo backup saved --fetch")
     for number in operator.members:
         operator.hosts.run(number, f"systemctl stop dynamo@n{number}; rm -r /var/lib/dynamo/*")
@@ -198,6 +204,12 @@ def use_wrong_hosts(operator: Operator) -> None:
     operator.hosts.cut_power(3)
     assert "seems to be down" in operator.run("dynamo hosts restart --user root", code=1)
     operator.hosts.boot(3)
+
+
+@pytest.mark.slow
+def test_the_earlier_script_upgrades_and_downgrades_the_ring(operator: Operator) -> None:
+    use_earlier_script(operator)
+    upgrade_with_the_earlier_script(operator)
 
 
 @pytest.mark.slow

@@ -22,6 +22,7 @@ RELEASES = {
     "0.6.0": "fe3148df",
     "0.7.0": "f462420c",
     "0.8.0": "172e6281",
+    "0.9.0": "43e47f6c",
 }
 # The releases without groups, watches, marked plain puts and `touch(key, None)`.
 BEFORE_0_4 = ("0.1.0", "0.3.0")

@@ -12,7 +12,7 @@ from tests.support.docs.procedures import section
 
 PAGE = DOCS / "operating/restart-and-upgrade.md"
 NOTES = DOCS / "operating/upgrade-notes.md"
-CURRENT, PREVIOUS = dynamo.__version__, "0.8.0"
+CURRENT, PREVIOUS = dynamo.__version__, "0.9.0"
 # Puts the wheels of the working directory where the page tells the reader to put them.
 PLACE_WHEELS = (
     f"mkdir -p new-wheel old-wheel; cp dynamo_ring-{CURRENT}-*.whl new-wheel; "
