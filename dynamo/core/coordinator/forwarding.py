@@ -2,7 +2,8 @@
 
 The replica returns a final response and never forwards again, which could apply a put twice
 (riak_kv#1046). If it does not respond, the next replica gets the put as a retry and checks its id
-first. If no replica responds, this node coordinates as a fallback.
+first. If no replica responds, this node coordinates as a fallback. A replica with a full disk is
+skipped too, but only another replica may store the put in its place.
 
 While a large value is in transit, the coordinator sends IN_PROGRESS. This node then keeps waiting,
 and passes it on so that the client does too.
@@ -44,6 +45,12 @@ def needs_one_coordinator(request: m.Put) -> bool:
     return request.mode == m.AUTO or request.flags & (m.EDIT | m.WITH_EDITS) != 0
 
 
+def _is_about_the_replica(response: m.Failed) -> bool:
+    """Whether a replica has done nothing, for a reason that need not apply to the next one."""
+    is_full = response.code == m.DISK_FULL and not response.maybe_applied
+    return is_full or response.code in (NOT_READY, NOT_A_MEMBER)
+
+
 class ForwardOperation(Operation):
     """A request that this node has forwarded to a replica."""
 
@@ -66,6 +73,7 @@ class ForwardOperation(Operation):
         "_turn",
         "_untried",
         "_wait_until_ms",
+        "disk_full",
         "is_put",
         "maybe_applied",
     )
@@ -101,6 +109,7 @@ class ForwardOperation(Operation):
         self._fallback = fallback
         self.is_put = isinstance(request, m.Put)
         self.maybe_applied = False  # a replica that failed or timed out may have stored the put
+        self.disk_full: m.Failed | None = None  # the last rejection for lack of disk space
         # Only one replica may receive an update (T4).
         self._at_most_once = self.is_put and request.flags & (UPDATE | m.EDIT) == UPDATE
         # A replica forwards only to those that clients prefer (see `coordinator_choice`).
@@ -223,11 +232,18 @@ class ForwardOperation(Operation):
             self._replies.ahead.append((owner, message))
             self._wait_until_ms = due_ms
             return due_ms
+        self._stop_forwarding(attempt)
+        return self.deadline_ms
+
+    def _stop_forwarding(self, attempt: int) -> None:
+        """Coordinate the request here, unless it would go to hints because replicas are full."""
         self._operations.close(self)
         if isinstance(self._request, m.Put) and not (self.waiting or self.maybe_applied):
             attempt = self._request.attempt  # every replica has rejected it
+            if self.disk_full and self._me not in self._table.writers(self.partition):
+                self._replies.fail(self, self.disk_full)
+                return
         self._fallback(attempt)
-        return self.deadline_ms
 
     def on_stale_epoch(self, peer: str) -> None:
         """Retry with the current replicas, starting with `peer` if it is one."""
@@ -318,8 +334,11 @@ class Forwarding:
             self.report_progress(op)
             return
         op.record_response(sender)
-        if isinstance(response, m.Failed) and response.code in (NOT_READY, NOT_A_MEMBER):
-            self.stats["forwarded_to_a_closed_node"] += 1
+        if isinstance(response, m.Failed) and _is_about_the_replica(response):
+            if response.code == m.DISK_FULL:
+                op.disk_full = response
+            else:
+                self.stats["forwarded_to_a_closed_node"] += 1
             if not op.waiting:
                 op.try_next()
             return
