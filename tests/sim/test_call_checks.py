@@ -111,18 +111,36 @@ def test_only_a_value_that_is_sent_in_chunks_may_be_overtaken_without_faults(
 
 
 @pytest.mark.parametrize(
-    ("sibling", "shares_a_replica", "expected"),
-    [("b1", False, []), ("a1", False, ["I35"]), ("b1", True, ["I35"])],
+    ("siblings", "shares_a_replica", "expected"),
+    [
+        ("b1", False, []),
+        ("a1", False, ["I35"]),
+        ("b1", True, ["I35"]),
+        ("a1 a1", False, ["I35"]),
+        ("b1 a1", False, []),
+        ("b1 a1", True, ["I35"]),
+    ],
 )
 def test_a_script_must_replace_its_previous_put_if_a_replica_of_its_quorum_had_it(
-    bench: Bench, client: SimClient, sibling: str, shares_a_replica: bool, expected: list[str]
+    bench: Bench, client: SimClient, siblings: str, shares_a_replica: bool, expected: list[str]
 ) -> None:
-    def finished_call(uid: str, replica: str, siblings: list[list[str]]) -> Any:
-        result = PutResult(bench.world.oracle.writes[uid], OK, False, None)
-        written = SimpleNamespace(siblings=siblings, acked_by=[replica], stand_ins={})
-        return SimpleNamespace(returned=written, result_of=lambda key: result)
+    """`siblings` has the other value in the acknowledgement of each write of the second call."""
+    writes = bench.world.oracle.writes
 
+    def acknowledgement(sibling: str) -> m.PutOk:
+        return m.PutOk(
+            req=1, context=b"", own=b"", values=[[0, sibling.encode()]], acked=[], stand_ins=[]
+        )
+
+    def finished_call(uid: str, replica: str, others: list[str]) -> Any:
+        result = PutResult(writes[uid], OK, False, None)
+        values = [[x] for x in (uid, *others[-1:])]
+        written = SimpleNamespace(siblings=values, acked_by=[replica], stand_ins={})
+        ops = [SimpleNamespace(response=acknowledgement(x)) for x in others]
+        return SimpleNamespace(returned=written, result_of=lambda key: result, ops=ops)
+
+    writes["a1"].payload = b"a1"
     previous = finished_call("a1", bench.owners[0], [])
-    call = finished_call("a2", bench.owners[0 if shares_a_replica else 1], [["a2"], [sibling]])
+    call = finished_call("a2", bench.owners[0 if shares_a_replica else 1], siblings.split())
     assert not scripts._check_replaced(client, KEY, previous, call)
     assert bench.numbers() == expected

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from dynamo.client.causality.context import AUTO
+from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.clients.basic_calls import put
@@ -67,10 +68,17 @@ def _check_replaced(client: SimClient, key: bytes, last: ObservedCall, call: Obs
     common = _replicas(last) & _replicas(call) & set(world.table.owners(partition))
     is_unsure = previous.write.bit & world.oracle.of(key).perhaps
     is_shown = any(previous.write.uid in value for value in call.returned.siblings)
-    if is_shown or (common and is_stable and not is_unsure):
+    is_known = is_shown and previous.write.payload in _first_siblings(call)
+    if is_known or (common and is_stable and not is_unsure):
         text = f"{final.write} has returned, but did not replace its writer's {previous.write}"
         world.oracle.accuse("I35", key, text, unless=Exemption.CLONE.when(world.clones.names))
     return False
+
+
+def _first_siblings(call: ObservedCall) -> list[bytes]:
+    """The payloads in a put's first acknowledgement. One that appears later may be concurrent."""
+    response = next(op.response for op in call.ops if isinstance(op.response, m.PutOk))
+    return [value[m.VALUE_PAYLOAD] for value in response.values]
 
 
 def _replicas(call: ObservedCall) -> set[str]:
