@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from dynamo.core.cluster.items import OUT, REMOVED, DesiredStatus
-from dynamo.sim.admin.operators import StepRunner
+from dynamo.sim.admin.operators import Step, StepRunner
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.limits import LossLimits
@@ -78,3 +78,22 @@ def test_operator_waits_for_the_commits_of_a_site_that_was_cut_off() -> None:
     world.at(world.now_ms + 1_000, set_status, world, remaining, removed, REMOVED)
     remove_lost_nodes(world)
     assert world.census.forced(removed)
+
+
+@pytest.mark.parametrize("has_lost_data", [False, True])
+def test_a_removal_is_forced_later_only_if_a_replica_cannot_sync_without_it(has_lost_data) -> None:
+    world = started_world(4, n=3)
+    removed, damaged, _ = world.table.owners(0)
+    (spare,) = {*world.hosts} - {*world.table.owners(0)}
+    world.kill(removed)
+    world.kill(spare)  # so that the partition cannot move yet
+    world.run_until(3_000)
+    changes = StepRunner(world, LossLimits(world), ())
+    changes._run(Step(world.now_ms, "remove", (removed,)))
+    assert world.census.status(removed) == REMOVED
+    if has_lost_data:
+        world.wipe(damaged)
+        world.start(damaged)
+    world.run_until(world.now_ms + 5_000)
+    assert changes.force_advised_removals() == has_lost_data
+    assert world.census.forced(removed) == has_lost_data

@@ -33,6 +33,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.items import FORCED, IN, LEFT, OUT, REMOVED
@@ -278,6 +279,25 @@ class StepRunner:
         self._force_remove()  # a removal that was still being committed may need force too
         if self._world.network.sites:
             self._unblock_sites()
+
+    def force_advised_removals(self) -> bool:
+        """Force the removals that a paused task asks for. Return whether there were any.
+
+        A replica can find a corrupt record long after the faults, and must then sync with a node
+        that was removed without force. The node must really be needed, whatever the task says.
+        """
+        world = self._world
+        nodes = [host.node for host in world.hosts.values() if host.node]
+        views = [node.components.inspection.handlers[reports.TASKS]() for node in nodes]
+        advice = " ".join(x for view in views for task in view["tasks"] for x in task["waiting"])
+        names = [
+            name
+            for name in world.hosts
+            if f"remove {name} --force" in advice and self._blocks_ring(name, False)
+        ]
+        for name in names:
+            self._run(Step(world.now_ms, "remove", (name,), force=True))
+        return bool(names)
 
     def _unblock_sites(self) -> None:
         """Follow the ring's advice if a removal was refused, or needs force after later moves."""

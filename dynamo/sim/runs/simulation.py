@@ -38,6 +38,7 @@ from dynamo.sim.clients.workload import LoadPacer, SimClient
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import Fault, schedule
 from dynamo.sim.failures.force import ForcedBranches
+from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.network import Network, NetworkConditions
 from dynamo.sim.runs import disk_space, final_checks, restoring
@@ -341,7 +342,7 @@ def _speed_up_scrubs(world: World) -> list[Scrub]:
     return scrubs
 
 
-def _await_convergence(scenario: Draw, world: World) -> int:
+def _await_convergence(scenario: Draw, world: World, may_force: bool = True) -> int:
     """Run until the ring converges. Return the time taken, or -1 if it does not converge."""
     began_ms = world.now_ms
     limit_ms = _convergence_limit_ms(scenario, world)
@@ -359,5 +360,7 @@ def _await_convergence(scenario: Draw, world: World) -> int:
         if not number and not any(scrub.hurried for scrub in scrubs):
             return world.now_ms - began_ms
         if world.now_ms - began_ms > limit_ms:
+            if may_force and StepRunner(world, LossLimits(world), ()).force_advised_removals():
+                return _await_convergence(scenario, world, may_force=False)
             world.oracle.accuse(number, b"", f"not at rest after {limit_ms} ms: {why}")
             return -1
