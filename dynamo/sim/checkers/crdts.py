@@ -192,6 +192,19 @@ class CrdtChecker(Checker):
             unless=exempted[0][1] if is_exempt else None,
         )
 
+    def _check_total(
+        self, key: bytes, fields: dict[str, Any], updates: list[RecordedUpdate], where: str
+    ) -> None:
+        """A map's counter must be the sum of the updates whose elements the map has."""
+        total = fields.get(INNER, {}).get(TOTAL, 0)
+        held = [change for change in updates if change.element in fields.get(ELEMENTS, ())]
+        implied = sum(change.amount for change in held)
+        if total != implied:
+            copied = [change.amount for change in held if change.copied()]
+            text = f"the map's counter is {total} {where}, but its elements imply {implied}"
+            exemption = Exemption.CLONE.when(_is_subset_sum(total - implied, copied))
+            self.oracle.accuse("I7", key, text, unless=exemption)
+
     def _check_elements(
         self,
         key: bytes,
@@ -203,15 +216,8 @@ class CrdtChecker(Checker):
         loss_exemption: Callable[[Write], Exemption | None] = lambda _: None,
     ) -> None:
         if isinstance(value, dict):
-            total = value.get(INNER, {}).get(TOTAL, 0)
+            self._check_total(key, value, updates, where)
             value = value.get(ELEMENTS, ())
-            belongs = sum(change.amount for change in updates if change.element in value)
-            if total != belongs:
-                self.oracle.accuse(
-                    "I7",
-                    key,
-                    f"the map's counter is {total} {where}, but its elements imply {belongs}",
-                )
         held = dict.fromkeys(value)
         added = {change.element: change for change in updates if change.amount > 0}
         removals: dict[str, list[Write]] = {}
