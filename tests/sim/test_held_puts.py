@@ -9,6 +9,8 @@ from dynamo.client.calls.backlog import wait_for_backlog
 from dynamo.client.calls.call_context import ReadArgs, WriteArgs
 from dynamo.client.causality.context import AUTO
 from dynamo.client.causality.context_cache import SharedContexts
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.sim.checkers.oracle import Oracle
@@ -83,3 +85,23 @@ def test_the_puts_of_a_batch_count_even_if_it_is_cancelled_while_it_waits_for_a_
         yield from call.run(operations.put_many(call.calls, {HELD: b"next"}, AUTO, WriteArgs()))
 
     assert violations(cancel_and_write) == []
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_a_put_counts_only_once_its_held_repetition_has_ended(is_held):
+    def put_and_hold(call, recorded):
+        yield from operations.put_many(call.calls, {HELD: b"first"}, AUTO, WriteArgs())
+        if is_held:
+            call.calls.on_hold(Op(m.Put, HELD, 1_000, PutParams()))
+        yield from operations.put_many(call.calls, {FIRST: b"other"}, AUTO, WriteArgs())
+        assert (HELD in recorded) != is_held
+
+    def read_and_write(client):
+        yield from read(client)
+        call, recorded = ObservedCall.new(client), []
+        call.is_automatic = True
+        call.process.model.written = lambda caller, put, *_: recorded.append(put.key)
+        yield from call.run(put_and_hold(call, recorded))
+        assert HELD in recorded
+
+    assert violations(read_and_write) == []

@@ -44,6 +44,7 @@ class Progress:
     decoded: set[str] = field(default_factory=set)  # the uids, since the last response
     read: tuple[Op, KnownState | None] | None = None  # a response that the call may yet reject
     refused: Op | None = None  # a round as it ended with CONFLICT; its put may have another
+    held: Op | None = None  # a further request that its batch has delayed
     acknowledged: Op | None = None  # the last put that was stored
     result: PutResult | None = None  # of that put, or else of the last one
 
@@ -267,7 +268,9 @@ class ObservedCall(SimulatedBucket):
 
     def _note_held(self, op: Op) -> None:
         """Judge a put's context when it is chosen, since reads can end before it is sent."""
-        if self.is_automatic and op.kind is m.Put and op.key not in self.progress:
+        if op.key in self.progress:
+            self.progress[op.key].held = op
+        elif self.is_automatic and op.kind is m.Put:
             self._held_faults[op] = self._basis_fault(op)
 
     def _basis_fault(self, op: Op) -> str:
@@ -379,7 +382,8 @@ class ObservedCall(SimulatedBucket):
                 if self.is_read and self._has_accepted(progress.read[0], op, error):
                     self._record_read(progress, *progress.read)
                 progress.read = None
-            if progress.acknowledged and (self.is_read or not op):
+            is_held = ops and progress.held is not None and not progress.held.done
+            if progress.acknowledged and (self.is_read or not (op or is_held)):
                 if self.is_read or error is None:
                     self._record_write(progress.acknowledged, progress.first_put)
                 progress.acknowledged = None
