@@ -288,7 +288,7 @@ class StepRunner:
         """
         world = self._world
         nodes = [host.node for host in world.hosts.values() if host.node]
-        views = [node.components.inspection.handlers[reports.TASKS]() for node in nodes]
+        views: list[Any] = [node.components.inspection.handlers[reports.TASKS]() for node in nodes]
         advice = " ".join(x for view in views for task in view["tasks"] for x in task["waiting"])
         names = [
             name
