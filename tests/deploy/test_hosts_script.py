@@ -21,7 +21,7 @@ from dynamo.cli.change import hosts_script
 from dynamo.cli.main import main
 from dynamo.client.errors import ConnectionFailed
 from dynamo.hosts import lock, ring, rolling, starting
-from dynamo.hosts.model import Member, RingIdentity, RingView
+from dynamo.hosts.model import Member, RingView, SecretIdentity
 from dynamo.hosts.ssh import Connections
 from dynamo.server.security.keyring import new_pair, write_key
 from tests.support.docs import json_fields
@@ -81,7 +81,7 @@ class ScriptFakeRing:
             name: Member(host, "1.0" if self._workstation.unit(name).exists() else None)
             for name, host in HOSTS.items()
         }
-        return RingView(RingIdentity(self.id), members)
+        return RingView(SecretIdentity(self.id), members)
 
     optional_view = ring.Ring.optional_view
 
