@@ -7,7 +7,7 @@ space has an entry for each row with values that the ring lacks:
     OUTDATED   all are older. The ring had them, so it has deleted them or they were lost
     DORMANT    they are recent deletes of values that the ring does not have. They are not reported,
                but they are restored, because another removed node may restore those values. So
-               is a write that the ring has, if only this row shows all the dots that it covers
+               is a delete that the ring has, if only this row shows all the dots that it covers
 """
 
 from __future__ import annotations

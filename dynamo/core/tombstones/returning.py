@@ -40,6 +40,7 @@ from dynamo.core.quorum.levels import default_r_w
 from dynamo.core.rows.quarantine import (
     clock_of,
     delete_quarantined,
+    has_live_value,
     is_dead,
     without_covered,
     written_ms,
@@ -425,8 +426,9 @@ class ReturnCheck:
         has_value = not all(is_dead(value, self._turn.wall_ms) for value in lacking)
         if has_value or (lacking and storage_key in page.replacing):
             return Difference(RECENT if is_recent else OUTDATED, ids)
-        # The ring may have these values, but not know everything that they replaced here (D5).
-        return Difference(DORMANT, ids) if is_recent or storage_key in page.superseding else None
+        # The ring may have this tombstone, but not know that it also deleted a second dot (D5).
+        is_deleted = storage_key in page.superseding and not has_live_value(clock)
+        return Difference(DORMANT, ids) if is_recent or is_deleted else None
 
     def _delete(self, storage_key: bytes) -> int:
         """Delete a row and its entry, and return the row's size."""

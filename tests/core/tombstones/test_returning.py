@@ -506,23 +506,25 @@ def test_a_delete_that_the_ring_has_is_restored_if_it_also_covers_the_copy_of_a_
     assert manual_ring.read("n1", key) == []
 
 
-@pytest.mark.parametrize("is_replaced", [False, True])
-def test_a_row_is_restored_if_its_copy_of_a_resent_put_replaces_more_than_the_rings(is_replaced):
-    """Only the removed node had the write that replaced "old", and the resent put replaced that."""
+def test_a_value_that_the_ring_had_is_not_restored_after_the_ring_has_purged_it():
+    """That holds even if the removed node's copy of a resent put replaces more than the ring's."""
     manual_ring = RemovalManualRing("n5")
     key = manual_ring.key_of("n5")
     partition, storage_key = manual_ring.partition(key), manual_ring.storage_key(key)
     manual_ring.part()
     manual_ring.remove()
     wall_ms = manual_ring.epoch_ms + manual_ring.now
-    old, resent, new = [(x[:1] * 16, 0, wall_ms, 0, x) for x in (b"old", b"resent", b"new")]
+    old, new = [(x[:1] * 16, 0, wall_ms, 0, x) for x in (b"old", b"new")]
     a, b, c = b"a" * 12, b"b" * 12, b"c" * 12
-    rows = {name: [(a, 1, [old]), (c, 1, [resent])] for name in manual_ring.owners(key)}
-    for name, row in (rows | {"n5": [(a, 1, []), (b, 2, [resent])]}).items():
+    rows = {name: [(a, 1, [old]), (c, 1, [new])] for name in manual_ring.owners(key)}
+    for name, row in (rows | {"n5": [(a, 1, []), (b, 2, [new])]}).items():
         manual_ring.nodes[name].replica.merge(partition, storage_key, dvv.encode(row))
     manual_ring.reunite()
-    assert (manual_ring.read("n1", key), manual_ring.listed("n5")) == (["old", "resent"], [])
-    for name in rows if is_replaced else ():
-        manual_ring.nodes[name].replica.merge(partition, storage_key, dvv.encode([(c, 2, [new])]))
+    manual_ring.part()
+    manual_ring.end(key)
+    manual_ring.collect()
+    manual_ring.run(10_000)  # until the ring has forgotten the put ids too
+    manual_ring.reunite(5_000)
+    assert manual_ring.listed("n5", outdated=True) == []
     manual_ring.restore("n5")
-    assert manual_ring.read("n1", key) == ["new" if is_replaced else "resent"]
+    assert manual_ring.read("n1", key) == []
