@@ -11,6 +11,7 @@ from dynamo.core.tombstones.returning import ReturnCheck
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 from dynamo.sim.checkers import crdts
+from dynamo.sim.checkers.disks import DotChecker
 from dynamo.sim.checkers.oracle import OK
 from dynamo.sim.runs import restoring
 from tests.sim.checker_bench import KEY, SKEY, A, B, Bench, put_id, value
@@ -96,6 +97,27 @@ def test_a_deleted_put_may_return_if_only_a_removed_node_has_its_other_dot(
     restoring.excuse_resent_puts(bench.world)
     oracle.at_rest(KEY, {"n1": ["a1"]}, ["a1"])
     assert bench.numbers() == expected
+
+
+@pytest.mark.parametrize(
+    ("copies", "excused"),
+    [([(A, 1), (B, 2)], ["b1"]), ([(B, 2)], []), ([(A, 9), (B, 2)], []), ([(A, 1)], [])],
+    ids=["resent", "sent once", "the ring lacks it", "the ring's own copy"],
+)
+def test_a_write_is_excused_if_a_resent_put_has_replaced_it_on_a_removed_node(
+    monkeypatch: pytest.MonkeyPatch, copies: list, excused: list[str]
+) -> None:
+    bench = Bench()
+    oracle, removed = bench.world.oracle, bench.world.hosts[bench.other]
+    bench.store(OLD)
+    dots = {put_id("a1"): copies, put_id("b1"): [(B, 1)]}
+    monkeypatch.setattr(DotChecker, "of", lambda self, x: dots.get(x, []))
+    row = dvv.encode([(B, 2, [value("a1")])])
+    removed.disk.put(OBJECTS, SKEY, encode_record(SKEY, row))
+    removed.disk.commit()
+    monkeypatch.setattr(ReturnCheck, "is_active", property(lambda x: x is removed.node.returning))
+    restoring.excuse_resent_puts(bench.world)
+    assert [x.uid for x in oracle.writes_of(KEY) if x.exemption] == excused
 
 
 @pytest.mark.parametrize(

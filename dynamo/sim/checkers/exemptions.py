@@ -52,6 +52,10 @@ class Exemption(Enum):
     )
     OVERLOAD = "| requests in flight per node | 20,000 | `Overloaded` |"
     RECREATED_RING = "Initial members that lose their disks together create the original ring again"
+    REPLACED_ON_REMOVED_NODE = (
+        "A write that only a removed node had cannot be restored if a resent put replaced it "
+        "there, and the ring has that put too. The values that the write had replaced stay visible."
+    )
     RESENT_PUT = (
         "A resent put may reappear after it was replaced or deleted, in two ways: - Temporarily, "
         "until the replicas have converged. - Permanently, if the record of its id is lost before "

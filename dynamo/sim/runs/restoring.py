@@ -66,6 +66,7 @@ def excuse_resent_puts(world: World) -> None:
     """Note the puts of which the ring has one dot, and a removed node had only another.
 
     Only that node could tell that a context covers both. The copy that it holds is not excused.
+    Its row is not offered, so the writes that the copy has replaced there are excused here.
     """
     for host in world.hosts.values():
         if host.node is None or not host.node.returning.is_active:
@@ -74,11 +75,31 @@ def excuse_resent_puts(world: World) -> None:
         for storage_key, _ in host.disk.scan(OBJECTS):
             theirs = dvv.decode(host.node.replica.obj(storage_key))
             counters = dvv.context_of(theirs)
+            ours: dvv.Clock = []
             for name in world.table.owners(partition_of_storage_key(storage_key)):
                 for obj in world.hosts[name].disk.held(storage_key):
+                    ours = dvv.merge(ours, clock_of(obj))
                     for put_id in dvv.ids_of(without_covered(clock_of(obj), theirs)):
                         if any(n <= counters.get(actor, 0) for actor, n in dots.of(put_id)):
                             world.oracle.copied_to_removed.add(world.uids.get(put_id, ""))
+            _excuse_replaced_writes(world, full_key_of(storage_key), theirs, dvv.context_of(ours))
+
+
+def _excuse_replaced_writes(world: World, key: bytes, theirs: dvv.Clock, ours: dvv.Context) -> None:
+    """Excuse the writes that only a removed node had, if the ring has all that replaced them.
+
+    The ring can have those values only under other dots, so they are copies of resent puts.
+    """
+    dots, held = _dot_checker(world), dvv.ids_of(theirs)
+    if not all(any(n <= ours.get(actor, 0) for actor, n in dots.of(x)) for x in held):
+        return
+    if not any(len(list(dots.of(put_id))) > 1 for put_id in held):
+        return
+    put_ids, counters = {uid: put_id for put_id, uid in world.uids.items()}, dvv.context_of(theirs)
+    for write in world.oracle.writes_of(key):
+        own = list(dots.of(put_ids.get(write.uid, b"")))
+        if own and all(ours.get(actor, 0) < n <= counters.get(actor, 0) for actor, n in own):
+            write.exemption = Exemption.REPLACED_ON_REMOVED_NODE
 
 
 def _dot_checker(world: World) -> DotChecker:

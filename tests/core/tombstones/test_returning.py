@@ -520,6 +520,7 @@ def test_a_value_that_the_ring_had_is_not_restored_after_the_ring_has_purged_it(
     for name, row in (rows | {"n5": [(a, 1, []), (b, 2, [new])]}).items():
         manual_ring.nodes[name].replica.merge(partition, storage_key, dvv.encode(row))
     manual_ring.reunite()
+    assert (manual_ring.read("n1", key), manual_ring.listed("n5")) == (["new", "old"], [])
     manual_ring.part()
     manual_ring.end(key)
     manual_ring.collect()
