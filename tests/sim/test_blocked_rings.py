@@ -97,3 +97,15 @@ def test_a_removal_is_forced_later_only_if_a_replica_cannot_sync_without_it(has_
     world.run_until(world.now_ms + 5_000)
     assert changes.force_advised_removals() == has_lost_data
     assert world.census.forced(removed) == has_lost_data
+
+
+@pytest.mark.parametrize("removed", [1, 2])
+def test_a_partition_is_lost_only_if_all_its_replicas_are_removed(removed: int) -> None:
+    world = started_world(5, n=2)
+    names = tuple(world.table.owners(0))[:removed]
+    for name in names:
+        world.kill(name)
+    world.run_until(3_000)
+    StepRunner(world, LossLimits(world), ())._run(Step(world.now_ms, "remove", names, force=True))
+    assert {*names}.isdisjoint(world.census.table.owners(0))
+    assert (0 in world.census.lost_partitions) == (removed == 2)

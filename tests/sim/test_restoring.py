@@ -7,6 +7,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import IDS, OBJECTS
 from dynamo.core.cluster import ring
+from dynamo.core.tombstones.compared_rows import OUTDATED, ComparedRows, Difference
 from dynamo.core.tombstones.returning import ReturnCheck
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
@@ -79,6 +80,21 @@ def test_an_offered_row_excuses_the_writes_whose_dots_it_covers(
     offer(monkeypatch, [(A, 3, [value("a2")])])
     restoring.excuse_offered_writes(bench.world)
     assert [x.uid for x in bench.world.oracle.writes_of(KEY) if x.exemption] == ["a1", "a2"]
+
+
+@pytest.mark.parametrize(("is_lost", "excused"), [(False, []), (True, ["a1"])])
+def test_an_outdated_row_excuses_its_write_only_if_all_replicas_were_removed(
+    monkeypatch: pytest.MonkeyPatch, is_lost: bool, excused: list[str]
+) -> None:
+    bench = Bench()
+    world, removed = bench.world, bench.world.hosts[bench.other]
+    removed.disk.put(OBJECTS, SKEY, encode_record(SKEY, dvv.encode([OLD])))
+    ComparedRows(removed.disk).set(SKEY, Difference(OUTDATED, [put_id("a1")]))
+    monkeypatch.setattr(ReturnCheck, "is_active", property(lambda x: x is removed.node.returning))
+    if is_lost:
+        world.census.lost_partitions.add(ring.partition_of(KEY, world.config.partitions))
+    restoring.excuse_offered_writes(world)
+    assert [x.uid for x in world.oracle.writes_of(KEY) if x.exemption] == excused
 
 
 @pytest.mark.parametrize(("on_removed_node", "expected"), [(SECOND_DOT, []), (OLD, ["I3"])])

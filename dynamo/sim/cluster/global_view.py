@@ -69,6 +69,7 @@ class GlobalView:
         # The initial owners.
         self.first = [ownership.current for ownership in self.table.ownerships]
         self.wishes: dict[str, DesiredStatus] = {}
+        self.lost_partitions: set[int] = set()  # all their replicas were removed at some time
         # What each node keeps outside its disk, as in `server.site_seeds`.
         self.recorded_seeds: dict[str, list[str]] = {}
         self.n_min = self.n_max = config.n  # the replication factors that the run may request
@@ -135,10 +136,14 @@ class GlobalView:
         if self.status(node.name) == REMOVED:
             return False  # the members ignore its state
         changed = False
-        for partition, ownership in enumerate(node.cluster.table.ownerships):
-            changed |= self.table.adopt(partition, ownership)
         for name, desired in node.cluster.desired_statuses.items():
             changed |= self._merge_status(name, desired)
+        for partition, ownership in enumerate(node.cluster.table.ownerships):
+            replicas = self.table.ownerships[partition].current
+            if self.table.adopt(partition, ownership):
+                changed = True
+                if all(self.status(name) == REMOVED for name in replicas):
+                    self.lost_partitions.add(partition)
         return changed
 
     def _merge_status(self, name: str, desired: DesiredStatus) -> bool:

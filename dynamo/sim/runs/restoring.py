@@ -1,7 +1,8 @@
 """Checks that every write which only removed nodes hold can be restored from their quarantine (I1).
 
-The final checks excuse the absence of a write only if a removed node offers it by default. At the
-end of the run, an operator restores those rows, and their replicas must then have them.
+The final checks excuse the absence of a write only if a removed node offers it by default, or with
+`--all` if every replica of its partition was removed. At the end of the run, an operator restores
+those rows, and their replicas must then have them.
 """
 
 from __future__ import annotations
@@ -32,14 +33,15 @@ RESTORE_MS_MAX = 60_000
 
 
 def _offered(world: World) -> dict[str, dict[bytes, dvv.Clock]]:
-    """Return the rows that `dynamo quarantine --restore` would restore, by node and storage key."""
+    """Return the rows that `dynamo quarantine --restore` must restore, by node and storage key."""
+    lost = world.census.lost_partitions
     return {
         name: {
             storage_key: dvv.decode(host.node.replica.obj(storage_key))
             for storage_key, difference in ComparedRows(host.disk).entries(
                 b"", RowBudget(host.disk, 1 << 30)
             )
-            if difference.kind != OUTDATED
+            if difference.kind != OUTDATED or partition_of_storage_key(storage_key) in lost
         }
         for name, host in world.hosts.items()
         if host.node is not None and host.node.returning.is_active
@@ -116,9 +118,11 @@ class _Restorer(AdminEndpoint):
     def restore(self, name: str) -> bool:
         world, self._is_done = self._world, False
         until_ms = world.now_ms + RESTORE_MS_MAX
+        options = {"all": True} if world.census.lost_partitions else {}
+        body = msgspec.json.encode({"do": "offer", **options})
         while not self._is_done and world.now_ms < until_ms:
             self._req += 1
-            self.send(name, [m.Change(self._req, TIMEOUT_MS, "aside", b'{"do":"offer"}')])
+            self.send(name, [m.Change(self._req, TIMEOUT_MS, "aside", body)])
             world.run_until(world.now_ms + POLL_MS)
         return self._is_done
 
