@@ -51,6 +51,7 @@ class DuplicateProcess(NamedTuple):
     member: str  # the address of the process that the ring uses
     address: str
     unreplicated_keys: int | None  # None if it does not respond
+    has_refused_hints: bool = False  # it finds those keys by their hints, so it may miss some
 
     @property
     def what(self) -> str:
@@ -65,6 +66,11 @@ class DuplicateProcess(NamedTuple):
         stop = f"stop the one at {self.address}"
         if self.unreplicated_keys is None:
             return f"{stop}, and check its data directory before you delete it"
+        if self.has_refused_hints:
+            return (
+                f"{stop}. Its hints have reached their limit, so it cannot list all writes that "
+                "only it has: run dynamo salvage on its data directory before you delete it"
+            )
         if not self.unreplicated_keys:
             return f"{stop}; it has no record of unreplicated writes"
         writes = plural(self.unreplicated_keys, "key has a write", "keys have writes")
@@ -288,17 +294,14 @@ class Survey(NamedTuple):
             processes += [
                 (name, address) for name, addresses in duplicates for address in addresses
             ]
-        return [
-            DuplicateProcess(
-                name,
-                str(self.ring.nodes.get(name, "?")),
-                address,
-                self.duplicate_replies[address].get("taken_alone")
-                if address in self.duplicate_replies
-                else None,
-            )
-            for name, address in sorted({*processes})
-        ]
+        return [self._duplicate(name, address) for name, address in sorted({*processes})]
+
+    def _duplicate(self, name: str, address: str) -> DuplicateProcess:
+        member, reply = str(self.ring.nodes.get(name, "?")), self.duplicate_replies.get(address)
+        if reply is None:
+            return DuplicateProcess(name, member, address, None)
+        has_refused_hints = bool(reply.get("stats", {}).get("hints_refused"))
+        return DuplicateProcess(name, member, address, reply.get("taken_alone"), has_refused_hints)
 
     @property
     def not_serving(self) -> list[str]:

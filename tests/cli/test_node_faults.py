@@ -137,6 +137,18 @@ def test_duplicate_node_is_reported_with_both_addresses(
     ]
 
 
+@pytest.mark.parametrize("alone", [0, 20])
+def test_duplicate_that_has_refused_hints_must_be_salvaged(
+    alone: int, ring: FaultyFakeRing, capsys: Out
+) -> None:
+    run_twice(ring, alone)
+    assert "salvage" not in run_text(capsys, "doctor", code=exits.UNHEALTHY)
+    ring.duplicate["stats"] = {"hints_refused": 3}
+    output = run_text(capsys, "doctor", code=exits.UNHEALTHY)
+    assert "run dynamo salvage on its data directory before you delete it" in output
+    assert "no record of unreplicated writes" not in output
+
+
 @pytest.mark.parametrize("twin_is_member", [False, True])
 def test_status_of_a_duplicate_starts_with_a_warning(
     twin_is_member: bool, ring: FaultyFakeRing, capsys: Out

@@ -13,7 +13,8 @@ from tests.support.docs.pages import DOCS, ROOT, unwrapped
 
 pytestmark = pytest.mark.thorough
 
-PAGES = [(DOCS / "reference" / name).read_text("utf-8") for name in ("guarantees.md", "limits.md")]
+NAMES = ("reference/guarantees.md", "reference/limits.md", "operating/monitoring.md")
+PAGES = [(DOCS / name).read_text("utf-8") for name in NAMES]
 MANUAL = unwrapped(" ".join(PAGES).replace("*", ""))
 
 

@@ -168,3 +168,27 @@ def test_a_clone_must_list_a_write_that_only_it_has_unless_that_was_expired_or_r
     world.clones._yielded_ms[alias] = 0
     world.clones._check_yielded(clone, clone.node)
     assert bench.numbers() == expected
+
+
+@pytest.mark.parametrize(
+    ("refused", "hints", "expected"), [(0, 1, ["I1"]), (1, 1, []), (1, 2, ["I1"])]
+)
+def test_a_clone_may_omit_a_write_only_if_it_has_refused_one_of_its_hints(
+    refused: int, hints: int, expected: list[str]
+) -> None:
+    bench = Bench()
+    world, write = bench.world, bench.world.oracle.writes["a1"]
+    put = m.Put(9, 0, KEY, 1, 0, m.BLIND, b"", put_id("a1"), 0, 1, 0, m.SLOPPY, 0, b"")
+    world.watch_put("c0", write, put)
+    world.oracle.end_write(write, OK, world.now_ms)
+    world.run_until(world.now_ms + 10)
+    alias = world.clones.start(bench.owners[0], bench.disk().snapshot(), ())
+    clone = world.clones.hosts[alias]
+    clone.disk.put(IDS, put.put_id, b"")
+    for name in bench.owners[1 : 1 + hints]:
+        clone.node.hints.add(SKEY, name, dvv.encode([OTHER]), True, 0)
+    clone.disk.commit()
+    clone.node.stats["hints_refused"] = refused
+    world.clones._yielded_ms[alias] = 0
+    world.clones._check_yielded(clone, clone.node)
+    assert bench.numbers() == expected

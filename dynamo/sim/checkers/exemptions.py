@@ -26,6 +26,10 @@ class Exemption(Enum):
         "Nodes remember only their latest purges. A session or watch that saw an older purged "
         "value may raise `StaleRead` while a node is down."
     )
+    HINT_LIMIT_OF_CLONE = (
+        "The duplicate finds such writes through its hints. It therefore misses those from just "
+        "before a crash, and those after its hints reached their limit"
+    )
     LAG_OMISSION = (
         "The reported lag omits writes that only removed nodes, clones or lost disks had, and time "
         "that a node spent suspended."

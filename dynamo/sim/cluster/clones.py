@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from dynamo.core.base import reports
 from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.storage_keys import partition_of_storage_key
+from dynamo.core.cluster import ring
 from dynamo.core.node import Node
 from dynamo.sim.checkers.checker import split_drafts
 from dynamo.sim.checkers.disks import held_by
@@ -130,7 +132,8 @@ class Clones:
                 was_copied = write.ended_ms < self._started_ms[host.name]
                 was_replicated = write.uid in world.oracle.on_lost_sites
                 is_lost = write.scope is UNSENT and (was_copied or was_replicated)
-                world.oracle.accuse("I1", write.key, text, unless=Exemption.LOST_SITE.when(is_lost))
+                exemption = Exemption.LOST_SITE.when(is_lost) or _hint_exemption(node, write.key)
+                world.oracle.accuse("I1", write.key, text, unless=exemption)
 
     def end_all(self) -> None:
         """Stop all clones."""
@@ -204,3 +207,12 @@ class Clones:
         if member is None:
             return target
         return self._world.census.seeds.get(f"@{member.host}:{member.peer_port}", target)
+
+
+def _hint_exemption(node: Node, key: bytes) -> Exemption | None:
+    """Excuse a key that lacks a hint, if the clone reports refused hints, of which health warns."""
+    storage_key = ring.storage_key(key, node.config.partitions)
+    row = node.hints.row(storage_key)
+    others = {*node.table.owners(partition_of_storage_key(storage_key))} - {node.name}
+    lacks_hint = row is None or len(row.hint_targets) < len(others)
+    return Exemption.HINT_LIMIT_OF_CLONE.when(lacks_hint and node.stats["hints_refused"])
