@@ -164,7 +164,7 @@ class LostRows:
             replica.identity.new_incarnation()
         else:
             for partition in partition_ids:
-                replica.identity.retire(partition, "rows lost")
+                replica.identity.retire_after_rollback(partition, "rows lost")
         replica.ids.forget_for_range(start, end, partition_ids)
         self._outcomes.save()
 

@@ -59,6 +59,7 @@ class ReplicaIdentity:
 
     def __init__(self, context: NodeContext, ids: PutIds) -> None:
         self._store = context.store
+        self._turn = context.turn
         self._rng = context.rng
         self.events = context.events
         self.stats = context.stats
@@ -67,6 +68,7 @@ class ReplicaIdentity:
         self._prefixes: dict[int, bytes] = {}
         self.lost_prefixes: dict[bytes, None] = {}  # of actors whose rows were lost from disk
         self._new_incarnations = 0  # begun in this run
+        self.rollback_ms = -1  # when it last found that it may have reused a dot
         self.retired_actors = RetiredActors(context.store)
         self._open()
 
@@ -107,6 +109,7 @@ class ReplicaIdentity:
             self._remember([(self._incarnation, self._retired), *self._former][:FORMER_MAX])
         self._incarnation = self._rng.randbytes(16)
         self._new_incarnations += 1
+        self.rollback_ms = self._turn.now_ms
         self._ids.mark_incomplete()
         self._retired = {}
         self._prefixes.clear()
@@ -176,6 +179,11 @@ class ReplicaIdentity:
         self.begin_generation(partition)
         self.stats["actors_retired"] += 1
         self.events.append(("actor retired", partition, why))
+
+    def retire_after_rollback(self, partition: int, why: str) -> None:
+        """Like `retire`, if the actors may already have reused a dot."""
+        self.rollback_ms = self._turn.now_ms
+        self.retire(partition, why)
 
     def begin_generation(self, partition: int) -> None:
         """Switch to new actors for a partition without logging an event."""

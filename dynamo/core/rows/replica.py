@@ -627,7 +627,7 @@ class Replica:
                     actor, n, _seems_purged(partition, counter, values)
                 ):
                     continue
-                self.identity.retire(partition, "amnesia")
+                self.identity.retire_after_rollback(partition, "amnesia")
                 self.stats["amnesia"] += 1
                 return True
         return False
@@ -647,7 +647,7 @@ class Replica:
                     actor, n, _seems_purged(partition, counter, [])
                 ):
                     continue
-                self.identity.retire(partition, "a context has a higher counter")
+                self.identity.retire_after_rollback(partition, "a context has a higher counter")
                 self.stats["foresight"] += 1
                 return
 

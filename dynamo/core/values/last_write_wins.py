@@ -119,6 +119,22 @@ class LastWritePut:
         return put_id, flags, stamp_ms, expires_ms, payload
 
 
+class ReplacedPut(LastWritePut):
+    """A put that gets a new dot after another write has replaced it, and so must not win.
+
+    If it replaced its successor, only superseded puts would be left, and D5 could drop them all.
+    """
+
+    __slots__ = ()
+
+    def __init__(self, context: dvv.Context) -> None:
+        super().__init__(context, first=False)
+
+    def build(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
+        """Return the value with its original timestamp."""
+        return value
+
+
 class BackdatedDelete(LastWritePut):
     """A delete that supersedes only its context, and has a timestamp of at most `read_ms`."""
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.manual.paired import one_partition
+from tests.support.rings.manual.ring_changes import done
 
 
 @pytest.mark.parametrize(("missed", "is_behind"), [(["a"], True), (["a", "b"], False)])
@@ -90,3 +91,40 @@ def test_carried_puts_share_one_read_of_the_row_that_has_the_replacement(monkeyp
     *responses, _ = manual_ring.send("n1", [*puts, later])
     assert [payloads(x) for x in responses] == [[b"c"] * 8 + [b"d", b"missed"]] * 8
     assert copy.obj.call_count <= 2  # one for each replica's response
+
+
+def deliver_a_replaced_put_late(conflicts: str, w: int, retire: str) -> ManualRing:
+    """A replica has only the last of three puts, and takes the first for a reused dot."""
+    manual_ring = ManualRing(exchange_ms=1_000_000)
+    done(manual_ring, "n1", "bucket", bucket=b"default".hex(), set={"conflicts": conflicts})
+    manual_ring.settle()
+    coordinator, other, late = manual_ring.owners()
+    manual_ring.hold = lambda src, dst, message: dst == late and isinstance(message, m.Replicate)
+    manual_ring.lose = lambda src, dst, message: w == 1 and dst == other
+    for value in ("first", "second", "last"):
+        assert isinstance(manual_ring.put(coordinator, value, w=w, ms=4), m.PutOk)
+    first, _, last = manual_ring.held
+    manual_ring.held = [last, first]
+    identity = manual_ring.nodes[coordinator].replica.identity
+    getattr(identity, retire)(manual_ring.partition(), "another key")
+    manual_ring.release()
+    manual_ring.run(3)
+    assert manual_ring.nodes[late].stats["dots_used_twice"] == 1
+    return manual_ring
+
+
+@pytest.mark.parametrize("conflicts", ["siblings", "newest"])
+def test_a_replaced_put_gets_no_new_dot_if_its_actor_was_only_retired(conflicts: str) -> None:
+    manual_ring = deliver_a_replaced_put_late(conflicts, 1, "retire")
+    manual_ring.settle()
+    assert [manual_ring.values(name) for name in manual_ring.owners()] == [["last"]] * 3
+
+
+@pytest.mark.parametrize("w", [1, 2])
+def test_a_replaced_put_that_gets_a_new_dot_does_not_win_under_last_write_wins(w: int) -> None:
+    manual_ring = deliver_a_replaced_put_late("newest", w, "retire_after_rollback")
+    coordinator = manual_ring.owners()[0]
+    assert manual_ring.nodes[coordinator].stats["ids_revived"] == 1
+    assert manual_ring.read(coordinator, r=1) == ["last"]
+    manual_ring.settle()
+    assert manual_ring.read(coordinator, r=3) == ["last"]
