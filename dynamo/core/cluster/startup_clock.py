@@ -76,7 +76,8 @@ class StartupClock:
             correction_ms = 0  # it restarts from an arbitrary time
         if is_outdated or abs(correction_ms - self._correction_ms) > SLACK_MS:
             is_exact = wall_ms >= SET_MS and self._detector.clocks.median(turn.now_ms, wall_ms)
-            self._offset_ms = wall_ms - turn.now_ms if is_exact else 0
+            may_be_suspension = turn.latest_ms != turn.wall_ms  # no reading has explained a jump
+            self._offset_ms = wall_ms - turn.now_ms if is_exact and not may_be_suspension else 0
             self._correction_ms, self._saved_ms = correction_ms, turn.wall_ms
             record = _RECORD.pack(correction_ms, turn.wall_ms, self._offset_ms)
             self._store.put(META, CLOCK, record)

@@ -322,16 +322,21 @@ def test_a_new_peer_shows_that_only_the_local_clock_has_jumped():
     assert clocks.latest(0, NOW_MS + HOUR_MS) == NOW_MS
 
 
-def test_ttl_is_not_shortened_after_a_restart_and_a_suspension_without_peers():
+@pytest.mark.parametrize("steps", ["restart suspend", "suspend restart", "restart suspend restart"])
+def test_ttl_is_not_shortened_after_a_restart_and_a_suspension_without_peers(steps):
     with ring_with_wrong_clock("n1", 0, nodes=3) as ring:
         ring.client(via="n1").put("first", 1)
-        for name in ring.nodes:
-            ring.kill(name)
-        ring.start("n1")
-        ring.advance(3)
-        ring.world.pause("n1", freeze=True)
-        ring.advance(2 * TTL_S)
-        ring.world.resume("n1")
+        ring.kill("n2")
+        ring.kill("n3")
+        for step in steps.split():
+            if step == "restart":
+                ring.kill("n1")
+                ring.start("n1")
+            else:
+                ring.world.pause("n1", freeze=True)
+                ring.advance(2 * TTL_S)
+                ring.world.resume("n1")
+            ring.advance(3)
         written_ms = ring.correct_ms()
         ring.client(via="n1").put("key", 1, ttl=TTL_S, w=1)
         expiries = [x[dvv.EXPIRES_MS] for x in stored_values(ring, "n1") if x[dvv.EXPIRES_MS]]
