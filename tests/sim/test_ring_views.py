@@ -57,6 +57,23 @@ def test_a_removed_site_counts_for_a_coordinator_that_does_not_know_of_the_remov
         assert acknowledge(world, name, [name, *remote_holders], sites=2) == expected
 
 
+@pytest.mark.parametrize(
+    ("knows", "holders", "expected"), [(False, 2, []), (False, 1, ["I12"]), (True, 2, ["I12"])]
+)
+def test_fallback_nodes_count_until_they_know_that_the_replicas_of_their_site_are_removed(
+    knows: bool, holders: int, expected: list[str]
+) -> None:
+    with Ring(sites={"eu": 4, "us": 2}, n=2, partitions=1) as cluster:
+        world = cluster.world
+        replicas = world.network.in_site("eu", world.table.owners(0))
+        fallbacks = [x for x in world.network.in_site("eu", world.hosts) if x not in replicas]
+        removals = dict.fromkeys(replicas, DesiredStatus(9, REMOVED, 1, FORCED, "eu"))
+        world.census.wishes |= removals
+        if knows:
+            world.hosts[fallbacks[0]].node.cluster.desired_statuses |= removals
+        assert acknowledge(world, fallbacks[0], fallbacks[:holders]) == expected
+
+
 @pytest.mark.parametrize(("is_clone", "expected"), [(True, []), (False, ["I12"])])
 def test_only_a_clone_may_acknowledge_by_the_replicas_that_its_old_disk_lists(
     is_clone: bool, expected: list[str]

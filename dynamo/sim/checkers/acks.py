@@ -158,10 +158,11 @@ class AckChecker:
             nodes.append(clone.node)  # it responds with the view of the disk that was copied
         views += filter(None, (self._needed(put, x.table) for x in nodes if x is not None))
         is_removed = world.census.forced(node) or site in world.oracle.isolated_sites
-        if is_removed and not any(site in view for view in views):
-            removed = world.hosts[node].node  # it may not have heard that its site was removed
-            if removed is not None:
-                view = self._needed(put, removed.table, removed.cluster.is_force_removed)
+        coordinator = world.hosts[node].node
+        if coordinator is not None and not any(site in view for view in views):
+            # It may not have heard that the replicas of its site were removed.
+            view = self._needed(put, coordinator.table, coordinator.cluster.is_force_removed)
+            if is_removed or site in view:
                 views = [{site: 1} | view]
         sites = dict.fromkeys(at for view in views for at in view)
         return {at: min(view.get(at, 0) for view in views) for at in sites}
