@@ -192,3 +192,15 @@ def test_a_clone_may_omit_a_write_only_if_it_has_refused_one_of_its_hints(
     world.clones._yielded_ms[alias] = 0
     world.clones._check_yielded(clone, clone.node)
     assert bench.numbers() == expected
+
+
+@pytest.mark.parametrize(("overwriters", "is_excused"), [(["a2"], True), (["a2", "b1"], False)])
+def test_an_overwritten_put_is_excused_with_the_puts_that_were_stored_in_its_place(
+    monkeypatch: pytest.MonkeyPatch, overwriters: list[str], is_excused: bool
+) -> None:
+    bench = Bench()
+    oracle = bench.world.oracle
+    oracle.writes["a1"].overwriters = tuple(oracle.writes[uid] for uid in overwriters)
+    offer(monkeypatch, [(A, 1, [value("a2")])])
+    restoring.excuse_offered_writes(bench.world)
+    assert bool(oracle.loss_exemption(oracle.writes["a1"])) == is_excused

@@ -83,6 +83,7 @@ class AckChecker:
         if not write.plain or not others:
             why = "no plain put was sent after it began" if write.plain else "it is based on a read"
             self._world.oracle.accuse("I23", write.key, f"{write} counts as overwritten, but {why}")
+        write.overwriters = tuple(others)
         return others
 
     def _needed(

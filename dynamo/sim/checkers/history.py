@@ -79,6 +79,7 @@ class Write:
         "last_round_ms",
         "lifetime",
         "opaque",
+        "overwriters",
         "past",
         "payload",
         "plain",
@@ -123,6 +124,7 @@ class Write:
         self.change = ""  # the first write of the `modify` call that it is an attempt of
         self.repeats = ""  # the write whose value it stores again, under a new label
         self.plain = False  # its application overwrote the key without reading it
+        self.overwriters: tuple[Write, ...] = ()  # one of these was stored in its place (I23)
         self.requests = 0  # sent by its client, in all rounds
         self.last_round_ms = -1  # when it last continued with the context of a conflict
         self.attempts = 1

@@ -220,7 +220,8 @@ class Oracle:
         """Return the exemption that permits an acknowledged write to be absent at rest, if any."""
         if write.frail and self.loss_ms >= write.begun_ms:
             return Exemption.LOST_SITE if write.scope is UNSENT else Exemption.LOW_W
-        return write.exemption
+        shared = [other.exemption for other in write.overwriters]
+        return write.exemption or (shared[0] if shared and all(shared) else None)
 
     def absence_exemption(self) -> Exemption:
         """Return the exemption for a version that a client has seen, but that no member has."""
