@@ -414,6 +414,18 @@ def test_single_writer_may_miss_its_last_write_only_in_another_site(read, number
     assert history.numbers() == numbers
 
 
+@pytest.mark.parametrize(("site", "numbers"), [("eu", []), ("us", ["I4"])])
+def test_single_writer_may_have_missed_its_earlier_write_only_in_another_site(site, numbers):
+    history = History()
+    history.oracle.site_count = 2
+    history.put("a1")
+    history.put("a2")
+    history.oracle.writes["a1"].scope = Scope(site, 1)
+    history.oracle.writes["a2"].scope = Scope("us", 1)
+    history.oracle.lone_read(K, ["a1", "a2"], "a2", history.now_ms, Scope("us", 1))
+    assert history.numbers() == numbers
+
+
 def test_single_writer_may_see_its_own_write_with_unknown_outcome():
     history = History()
     history.put("a1", status=INFO)

@@ -628,7 +628,8 @@ class Oracle:
 
         Only its own writes with unknown outcomes may appear as siblings (I4).
         """
-        if not self._shares_a_site(self.writes[last], scope):
+        latest = self.writes[last]
+        if not self._shares_a_site(latest, scope):
             return  # the client failed over to a site that the write need not have reached
         lost = Exemption.LOST_SITE.when(any(x.scope is UNSENT for x in self.writes_of(key)))
         text = f"the key's only writer last wrote {last}, but reads {uids} at {now_ms}"
@@ -636,7 +637,10 @@ class Oracle:
             self.accuse("I6", key, text, unless=lost)
         for uid in uids:
             write = self.writes.get(uid)
-            if write is not None and uid != last and write.status == OK:
+            if write is None or uid == last or write.status != OK:
+                continue
+            # After a failover, the last write can follow a read that has missed an earlier one.
+            if write.bit & latest.past or self._shares_a_site(write, latest.scope):
                 self.accuse("I4", key, text, unless=lost or self._resent(write))
 
     def covers(self, uids: Sequence[str], write: Write) -> bool:
