@@ -440,8 +440,8 @@ class Gossip:
         if not self._cluster.is_member(sender):
             return
         self.exchanged[sender] = self.now_ms
-        # G5. A sender that has lost its disk too may know only that it is a member.
-        if self._cluster.knows_all_partitions:
+        # G5. A sender that has lost its disk too may know only its status, or only the ownership.
+        if self._cluster.knows_all_partitions and sender in self._cluster.desired_statuses:
             self._cluster.confirm()
         if self._is_querying_all():
             self.replied[sender] = None

@@ -127,6 +127,23 @@ def test_two_empty_members_do_not_confirm_each_other():
     assert not some.cluster("n9").confirmed
 
 
+def test_two_empty_members_that_know_only_the_ownership_do_not_confirm_each_other():
+    """G5: the driver of a move has sent them its records. They lack every status and site."""
+    some = GossipManualRing()
+    some.lose = lambda src, dst, message: {src, dst} != {"n8", "n9"}
+    some.start("n8", founders=())
+    some.start("n9", founders=(), seeds=["n8"])
+    owners = ("n1", "n8", "n9")
+    for partition, ownership in enumerate(some.nodes["n1"].table.ownerships):
+        moved = ownership._replace(tie=tie_of(owners, ()), current=owners)
+        for name in "n8", "n9":
+            some.cluster(name).change(f"r/{partition}", moved)
+    some.run(3000)
+    assert some.cluster("n8").knows_all_partitions
+    assert not some.cluster("n8").confirmed
+    assert not some.cluster("n9").confirmed
+
+
 # --- joining --------------------------------------------------------------------------------------
 
 
