@@ -159,8 +159,7 @@ class AckChecker:
             nodes.append(clone.node)  # it responds with the view of the disk that was copied
         views += filter(None, (self._needed(put, x.table) for x in nodes if x is not None))
         is_removed = world.census.forced(node) or site in world.oracle.isolated_sites
-        coordinator = world.hosts[node].node
-        if coordinator is not None and not any(site in view for view in views):
+        if not any(site in view for view in views) and (coordinator := world.hosts[node].node):
             # It may not have heard that the replicas of its site were removed.
             view = self._needed(put, coordinator.table, coordinator.cluster.is_force_removed)
             if is_removed or site in view:
