@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import random
 
 import msgspec
@@ -88,6 +89,11 @@ def test_only_a_clone_may_acknowledge_by_the_replicas_that_its_old_disk_lists(
         assert acknowledge(world, name, [name]) == expected
 
 
+def store(world: World, name: str, key: bytes, record: tuple) -> None:
+    world.hosts[name].disk.put(RING, key, msgspec.msgpack.encode(record))
+    world.hosts[name].disk.commit()
+
+
 @pytest.mark.parametrize(
     ("third_site_has", "expected"), [("proposal", []), ("vote", ["I10"]), ("switch", ["I10"])]
 )
@@ -99,19 +105,37 @@ def test_a_switch_may_be_lost_only_with_every_node_that_stored_it_or_voted_for_i
     world = World(1, ["n1", "n2", "n3"], CONFIG, network, Oracle())
     world.judges = [OwnershipChecker(world)]
 
-    def store(name: str, key: bytes, record: tuple) -> None:
-        world.hosts[name].disk.put(RING, key, msgspec.msgpack.encode(record))
-        world.hosts[name].disk.commit()
-
     owners = world.table.owners(0)
     proposal = ring.proposal(1, ring.COPYING, owners, ("n1", "n2", "n4"))
-    store("n3", b"r/0", proposal)
+    store(world, "n3", b"r/0", proposal)
     for name in ["n1", "n2", "n3"] if third_site_has == "switch" else ["n1", "n2"]:
-        store(name, b"r/0", ring.advanced(proposal))
+        store(world, name, b"r/0", ring.advanced(proposal))
     if third_site_has == "vote":
-        store("n3", b"b/0", AcceptorState(promised=1, about=proposal.ver, ballot=1))
+        store(world, "n3", b"b/0", AcceptorState(promised=1, about=proposal.ver, ballot=1))
     world.wipe("n1")
     world.census.wishes["n2"] = DesiredStatus(9, REMOVED, 1, FORCED, "us")
     assert numbers(world) == []
-    store("n3", b"r/0", ring.proposal(2, ring.SWITCHED, owners, ("n1", "n2", "n5")))
+    store(world, "n3", b"r/0", ring.proposal(2, ring.SWITCHED, owners, ("n1", "n2", "n5")))
+    assert numbers(world) == expected
+
+
+@pytest.mark.parametrize(("voters", "expected"), [(["n3"], []), (["n3", "n4"], ["I10"])])
+def test_a_switch_may_be_lost_if_only_a_minority_of_the_remaining_site_voted_for_it(
+    voters: list[str], expected: list[str]
+) -> None:
+    network = Network(random.Random(1), NetworkConditions())
+    network.sites = {"n1": "eu", "n2": "us", "n3": "ap", "n4": "ap", "n5": "ap", "n6": "eu"}
+    names = ["n1", "n2", "n3", "n4", "n5"]
+    world = World(1, names, dataclasses.replace(CONFIG, n=5), network, Oracle())
+    world.judges = [OwnershipChecker(world)]
+    owners = world.table.owners(0)
+    proposal = ring.proposal(1, ring.COPYING, owners, ("n6", *names[1:]))
+    for name in "n1", "n2":
+        store(world, name, b"r/0", ring.advanced(proposal))
+    for name in voters:
+        store(world, name, b"b/0", AcceptorState(promised=1, about=proposal.ver, ballot=1))
+    world.wipe("n1")
+    world.census.wishes["n2"] = DesiredStatus(9, REMOVED, 1, FORCED, "us")
+    assert numbers(world) == []
+    store(world, "n5", b"r/0", ring.proposal(2, ring.SWITCHED, owners, ("n3", "n4", "n5")))
     assert numbers(world) == expected

@@ -4,7 +4,7 @@
   Switched versions form one chain, in which each starts from the owners that the previous one ended
   with. A version leaves the chain if a majority of the sites stored it (Z1), and every node that
   voted for the switch or stored it has lost its disk or been forcibly removed. No member can learn
-  of the switch then.
+  of the switch then. The votes of a site's minority do not count, because a quorum can miss them.
 - I11: a departed node never rejoins or gains partitions, and incarnations increase.
 
 Paxos promises and votes maintain the chain. Without them, one side of a network partition could
@@ -50,8 +50,9 @@ class OwnershipChecker(Checker):
         self._unseen: dict[tuple[int, tuple[str, ...]], int] = {}
         # (partition, version) -> the nodes that stored it in any phase
         self._stored: dict[tuple[int, int], set[str]] = {}
-        # (partition, version) -> the nodes that voted for the switch or stored it, and their disks
+        # (partition, version) -> the nodes that stored the switch, or voted for it, and their disks
         self._informed: dict[tuple[int, int], dict[str, Disk]] = {}
+        self._voted: dict[tuple[int, int], dict[str, Disk]] = {}
 
     def committed(self, host: Host, first: Changes) -> None:
         for (space, key), before in first.items():
@@ -64,7 +65,7 @@ class OwnershipChecker(Checker):
             elif space == RING and key[:2] == b"b/" and (after := host.disk.peek(RING, key)):
                 vote = AcceptorState(*_decode(after))
                 if not vote.abort:
-                    self._informed.setdefault((int(key[2:]), vote.about), {})[host.name] = host.disk
+                    self._voted.setdefault((int(key[2:]), vote.about), {})[host.name] = host.disk
 
     def _compare(self, host: Host, key: str, before: bytes | None, after: bytes) -> None:
         kind = KINDS[key[0]]
@@ -102,14 +103,28 @@ class OwnershipChecker(Checker):
         first = 0, self.world.census.first[partition]
         return max(self._chains.get(partition, {}).items(), default=first)
 
-    def _is_destroyed(self, partition: int, ver: int) -> bool:
+    def _is_destroyed(self, partition: int, ver: int, replicas: tuple[str, ...]) -> bool:
         """Return whether a majority of the sites stored this version, and its switch is lost."""
         names, site_of = self._stored.get((partition, ver), ()), self.world.network.site_of
         sites = {*map(site_of, self._chains[partition].get(ver, ()))}
+        informed = self._informed.get((partition, ver), {})
         return len(sites & {*map(site_of, names)}) >= quorum(len(sites)) and all(
             self.world.hosts[name].disk is not disk or self.world.census.forced(name)
-            for name, disk in self._informed.get((partition, ver), {}).items()
+            for name, disk in (*informed.items(), *self._majority_votes(partition, ver, replicas))
         )
+
+    def _majority_votes(
+        self, partition: int, ver: int, replicas: tuple[str, ...]
+    ) -> list[tuple[str, Disk]]:
+        """Return the votes for a switch from the sites in which a majority voted for it."""
+        voted, site_of = self._voted.get((partition, ver), {}), self.world.network.site_of
+        votes = Counter(map(site_of, voted))
+        sizes = Counter(site_of(name) for name in replicas if not self.world.census.forced(name))
+        return [
+            (name, disk)
+            for name, disk in voted.items()
+            if votes[site_of(name)] >= quorum(sizes[site_of(name)])
+        ]
 
     def _check_register(self, host: Host, partition: int, ownership: Ownership) -> None:
         for names in (ownership.current, ownership.next):
@@ -143,7 +158,7 @@ class OwnershipChecker(Checker):
         if ver in chain:
             return
         last, replicas = self._last_switch(partition)
-        while sorted(current) != sorted(replicas) and self._is_destroyed(partition, last):
+        while sorted(current) != sorted(replicas) and self._is_destroyed(partition, last, current):
             del chain[last]
             last, replicas = self._last_switch(partition)
         if ver < last or sorted(current) != sorted(replicas):
