@@ -15,7 +15,8 @@ backoff and only responses to the latest one count.
     propose   the next step for a stable partition, or a replacement for an obsolete move;
               a change of primary alone copies nothing, and is complete after this step
     copy      in phase 1: confirm, copy the data and collect votes
-    switch    in phase 2: confirm and finish; another new replica takes over after a timeout
+    switch    in phase 2: confirm and finish; another new replica takes over after a timeout,
+              and the planned replicas do so if all new ones have been removed
 
 At most `transfer_arcs` partitions are proposed or copied at once, and a stalled move does not block
 others. Competing proposers retry after a random delay.
@@ -115,6 +116,8 @@ class Moves:
 
     def _finishes(self, partition: int, ownership: Ownership) -> bool:
         """Return whether this node finishes phase 2, as the driver or after the driver stalls."""
+        if all(map(self._cluster.has_departed, ownership.next)):
+            return self._me in self._cluster.goals[partition].owners
         driver = self._driver(ownership)
         if driver == self._me or self._me not in ownership.next:
             return driver == self._me

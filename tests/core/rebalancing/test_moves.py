@@ -749,6 +749,28 @@ def test_partition_starts_empty_when_all_replicas_are_force_removed():
     assert manual_ring.read(y) == ["new"]
 
 
+@pytest.mark.parametrize("stage", ["confirm", "vote", "switch"])
+@pytest.mark.parametrize("outgoing_is", ["spare", "planned", "removed"])
+@pytest.mark.parametrize("n", [1, 3])
+def test_move_ends_when_all_its_next_replicas_are_force_removed(n, outgoing_is, stage):
+    """With N=1 the only replica is replaced. With N=3, the partition shrinks to two replicas."""
+    manual_ring = MovingManualRing(nodes=6, n=n)
+    outgoing, *remaining = manual_ring.owners()
+    *_, x, y = manual_ring.spare
+    removed = remaining or manual_ring.spare[:1]
+    manual_ring.go(*removed)
+    manual_ring.until_sent(stage)
+    manual_ring.run(1)
+    for name in [*removed, outgoing] if outgoing_is == "removed" else removed:
+        manual_ring.kill(name)
+        manual_ring.nodes[x].cluster.change(f"w/{name}", DesiredStatus(5, REMOVED, 1, FORCED))
+    goal = (outgoing if outgoing_is == "planned" else x, y)[:n]
+    manual_ring.go(*goal, via=x)
+    manual_ring.until_done(*goal)
+    manual_ring.settle(1500)
+    assert manual_ring.read(y) == ([] if outgoing_is == "removed" else ["v"])
+
+
 def test_removed_node_stops_driving_moves():
     manual_ring = MovingManualRing()
     new = manual_ring.spare[0]
