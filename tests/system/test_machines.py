@@ -6,6 +6,7 @@ slow`.
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 import sys
@@ -17,7 +18,7 @@ import pytest
 from dynamo.embedded.pidfile import until
 from dynamo.net.key_files import read_client_key
 from dynamo.server.security.keyring import new_pair, write_key
-from tests.support.hosts.machines import NET, Machines, environment, ip
+from tests.support.hosts.machines import NET, Machines, client_environment, environment, ip
 from tests.support.hosts.machines import machines as machines
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -137,3 +138,73 @@ def test_connection_of_a_vanished_client_is_closed(machines: Machines) -> None:
     finally:
         reader.kill()
         reader.wait()
+
+
+WRITE_AND_DELETE = """
+import dynamo
+with dynamo.connect(timeout=5) as kv:
+    kv.get("job")
+    print("connected", flush=True)
+    input()
+    kv.put("job", bytes(2_000))
+    kv.delete("job")
+    print("deleted", flush=True)
+    input()
+"""
+# As with a wrong MTU, keepalive probes still pass, so the node does not close the connection.
+DROP_LARGE_PACKETS = f"""
+add table ip mtu
+add chain ip mtu input {{ type filter hook input priority 0; }}
+add rule ip mtu input ip saddr {NET}.4 ip length > 1400 drop
+"""
+
+
+def test_put_that_is_retransmitted_after_a_purge_does_not_revive_its_key(
+    machines: Machines,
+) -> None:
+    """A restarted node cannot tell the age of the first frame that a client sends to it."""
+    machines.run("config", "init", "ring", "--hosts", f"{NET}.1,{NET}.2,{NET}.3")
+    for number in (1, 2, 3):
+        machines.start(number)
+    machines.run("health", "--wait", "30s")
+
+    def explained() -> dict:
+        return json.loads(machines.run("explain", "job", "--json", code=4))
+
+    def is_purged() -> bool:
+        time.sleep(3)
+        return explained()["tombstone"] is None
+
+    def on_client_machine(*argv: str) -> list[str]:
+        return ["ip", "netns", "exec", machines.names[4], *argv]
+
+    def has_unsent_bytes() -> bool:
+        listed = subprocess.check_output(on_client_machine("ss", "-tnH", "dst", address))
+        return any(int(line.split()[2]) for line in listed.splitlines())
+
+    primary = next(node["name"] for node in explained()["nodes"] if node["role"] == "owner 1")
+    address = f"{NET}.{primary[1:]}"
+    nft = ["ip", "netns", "exec", machines.names[int(primary[1:])], "nft"]
+    with subprocess.Popen(
+        on_client_machine(sys.executable, "-c", WRITE_AND_DELETE),
+        cwd=machines.directory,
+        env=client_environment("ring/admin.key", (1, 2, 3)),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as client:
+        assert client.stdout.readline() == "connected\n"
+        machines.kill(primary)
+        machines.start(int(primary[1:]))
+        machines.run("health", "--wait", "30s")
+        time.sleep(1)  # ZeroMQ reconnects in the background
+        subprocess.run([*nft, DROP_LARGE_PACKETS], check=True)
+        print(file=client.stdin, flush=True)
+        assert client.stdout.readline() == "deleted\n"
+        assert has_unsent_bytes()
+        assert until(is_purged, 120)
+        subprocess.run([*nft, "flush ruleset"], check=True)
+        assert until(lambda: not has_unsent_bytes(), 130)
+        time.sleep(1)  # a delivered put would be stored by now
+        machines.run("get", "job", code=4)
+        print(file=client.stdin, flush=True)

@@ -26,9 +26,10 @@ ZeroMQ behaviour that shapes this module:
   * ZeroMQ stops reconnecting after a malformed greeting, which one flipped bit can cause. A socket
     that stays disconnected is therefore replaced.
   * TCP keepalive misses a dead host while data is unacknowledged, and a proxy can keep a dead
-    connection open, so a socket that gets no responses is replaced too. TCP_MAXRT would disconnect
-    stalled nodes without ending any call sooner. ZeroMQ heartbeats can abort the application if
-    a connection breaks with unread frames (libzmq#4364).
+    connection open, so a socket that gets no responses is replaced too. ZeroMQ heartbeats can abort
+    the application if a connection breaks with unread frames (libzmq#4364).
+  * The kernel retransmits for minutes, and a node cannot tell the age of a client's first frame. A
+    put could then arrive after a later delete has been purged. TCP_MAXRT discards it in time.
   * LINGER is 0, so unsent frames never delay exit.
   * ZeroMQ resolves host names in its only I/O thread, where slow DNS would stall every client. It
     is given IP addresses instead (see `resolver`). Names are resolved again while disconnected, and
@@ -46,6 +47,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
@@ -76,6 +78,9 @@ FRAMES_MAX = 4_096
 MESSAGE_BYTES_MAX = 512 << 20
 SOCKETS_MAX = 16_384  # across all clients in a process
 RENEW_MS = 5_000  # a socket without a connection or responses for this long is replaced
+# By default, nodes remember the id of a replaced put twice as long. Other systems keep their own
+# limit, because ZeroMQ never connects if the option is rejected.
+RETRANSMIT_MS_MAX = 10_000 if sys.platform == "linux" else 0
 LOOK_MS = 500
 SEARCH_MS = 1_000  # maximum age of a DNS result or connection diagnosis
 KNOCK_MS = 50  # time without a connection before the cause is diagnosed
@@ -322,6 +327,7 @@ class Sockets:
             (zmq.TCP_KEEPALIVE, 1),
             (zmq.TCP_KEEPALIVE_IDLE, 1),
             (zmq.TCP_KEEPALIVE_INTVL, 1),
+            (zmq.TCP_MAXRT, RETRANSMIT_MS_MAX),
             (zmq.HANDSHAKE_IVL, GREETING_MS_MAX),
             (zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX),
         ):
