@@ -348,6 +348,16 @@ def test_retried_put_may_be_back_at_rest_only_if_its_id_was_lost(delete, number,
     assert history.oracle.exemptions == ({"resent_put": 1} if is_excused else {})
 
 
+@pytest.mark.parametrize(("is_resent", "expected"), [(True, []), (False, ["I3"])])
+def test_late_first_request_may_be_back_at_rest_only_if_it_was_resent(is_resent, expected):
+    history = History()
+    history.put("b1", history.put("a1"), delete=True)
+    if is_resent:
+        history.retried("a1")
+    history.oracle.late_first_requests.add("a1")
+    assert history.rest("a1", held=("b1",)) == expected
+
+
 def test_exemption_counts_only_if_it_excuses_a_violation():
     for shown, exemptions in ((["a1"], {}), ([], {"low_w": 1})):
         history = History()

@@ -139,3 +139,20 @@ def test_a_switch_may_be_lost_if_only_a_minority_of_the_remaining_site_voted_for
     assert numbers(world) == []
     store(world, "n5", b"r/0", ring.proposal(2, ring.SWITCHED, owners, ("n3", "n4", "n5")))
     assert numbers(world) == expected
+
+
+@pytest.mark.parametrize(
+    ("delays_ms", "expected"), [([20_001], {"a1"}), ([20_000], set()), ([1, 20_001], set())]
+)
+def test_a_put_is_late_only_if_no_frame_of_its_client_reached_the_node_sooner(
+    delays_ms: list[int], expected: set[str]
+) -> None:
+    network = Network(random.Random(1), NetworkConditions())
+    config = dataclasses.replace(CONFIG, timeout_ms_max=10_000)
+    world = World(1, ["n1", "n2", "n3"], config, network, Oracle())
+    put = m.Put(9, 0, KEY, 1, 0, m.BLIND, b"", bytes(16), 0, 0, 0, m.SLOPPY, 0, b"")
+    world.watch_put("c0", world.oracle.begin_write(KEY, "a1", 0, world.now_ms), put)
+    for delay_ms in delays_ms:
+        world.acks.note_delay("c0", world.hosts["n1"], delay_ms)
+    world.acks.note_received("c0", world.hosts["n1"], put)
+    assert world.oracle.late_first_requests == expected

@@ -48,6 +48,7 @@ class AckChecker:
         self._puts: dict[tuple[str, int], tuple[Write, m.Put, dict[str, int]]] = {}
         self._primary: dict[tuple[str, int], tuple[m.Put, dict[str, int]]] = {}  # those with PW
         self._received: set[bytes] = set()  # put ids
+        self._least_delay_ms: dict[tuple[str, str, int], int] = {}  # by client, node and its run
         self._put_ids: dict[Write, bytes] = {}
         self.acknowledged: list[Acknowledged] = []  # only with several sites
         # Key -> each plain put with its last request, and when that was sent.
@@ -55,8 +56,18 @@ class AckChecker:
         self._dots: DotChecker | None = None  # the checker that knows each put's dots
         self._collected: dict[tuple[bytes, bytes], int] = {}  # (key, actor) -> last purged dot
 
-    def count_received(self, put: m.Put) -> None:
-        """Count a put that has reached a node, unless an earlier request of it has."""
+    def note_delay(self, client: str, host: Host, delay_ms: int) -> None:
+        """Record how long a client's frame was in the network."""
+        link = client, host.name, host.lives
+        self._least_delay_ms[link] = min(delay_ms, self._least_delay_ms.get(link, delay_ms))
+
+    def note_received(self, sender: str, host: Host, put: m.Put) -> None:
+        """Count a put that has reached a node, and record if it is too late to be recognized."""
+        least_ms = self._least_delay_ms.get((sender, host.name, host.lives), 0)
+        if least_ms > self._world.config.id_memory_ms and (
+            sent := self._puts.get((sender, put.req))
+        ):
+            self._world.oracle.late_first_requests.add(sent[0].uid)
         if put.put_id not in self._received:
             self._received.add(put.put_id)
             self._world.mark("put received")

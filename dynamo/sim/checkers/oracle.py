@@ -167,6 +167,7 @@ class Oracle:
         self.sees_disks = False  # every write that takes effect gets its `stored_ms`
         self.buckets: dict[bytes, Properties] = {}  # by the prefix of their full keys
         self.copied_to_removed: set[str] = set()  # puts with a second dot on a removed node
+        self.late_first_requests: set[str] = set()  # puts that outlasted their ids in the network
         self.on_lost_sites: set[str] = set()  # unsent writes that a disk of their site had
         self.writes: dict[str, Write] = {}  # by uid
         self._keys: dict[bytes, KeyHistory] = {}
@@ -744,6 +745,8 @@ class Oracle:
             ]
             other = (durable or later)[0]
             resent = Exemption.RESENT_PUT.when(self.may_return(uid, at_rest=True))
+            is_late = returned.attempts > 1 and uid in self.late_first_requests
+            resent = resent or Exemption.LATE_FIRST_REQUEST.when(is_late)
             self.accuse(
                 "I3" if other.delete else "I4",
                 key,

@@ -280,6 +280,8 @@ class World:
         if host is None:
             self._deliver_to_client(source, self.clients[target], frame)
         elif host.node is not None and frame.life in (0, host.lives):
+            if source in self.clients:
+                self.acks.note_delay(source, host, self.now_ms - frame.sent_ms)
             host.queue.append((source, frame))
             if not host.called:
                 host.called = True
@@ -565,7 +567,7 @@ class World:
             sent_at_ms = clock_ms - age_ms(sender, boot, sent_ms, clock_ms)
             for message in messages:
                 if type(message) is m.Put:
-                    self.acks.count_received(message)
+                    self.acks.note_received(source, host, message)
                 elif type(message) is m.ReplicateBatch:
                     self.mark("batch of rows received")
                 inbox.append((token, message, sent_at_ms))
