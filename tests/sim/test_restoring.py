@@ -13,7 +13,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 from dynamo.sim.checkers import crdts
 from dynamo.sim.checkers.disks import DotChecker
-from dynamo.sim.checkers.oracle import OK
+from dynamo.sim.checkers.oracle import INFO, OK
 from dynamo.sim.runs import restoring
 from tests.sim.checker_bench import KEY, SKEY, A, B, Bench, put_id, value
 
@@ -82,15 +82,18 @@ def test_an_offered_row_excuses_the_writes_whose_dots_it_covers(
     assert [x.uid for x in bench.world.oracle.writes_of(KEY) if x.exemption] == ["a1", "a2"]
 
 
-@pytest.mark.parametrize(("is_lost", "excused"), [(False, []), (True, ["a1"])])
-def test_an_outdated_row_excuses_its_write_only_if_all_replicas_were_removed(
-    monkeypatch: pytest.MonkeyPatch, is_lost: bool, excused: list[str]
+@pytest.mark.parametrize(
+    ("is_lost", "status", "excused"), [(False, OK, []), (True, OK, ["a1"]), (False, INFO, ["a1"])]
+)
+def test_an_outdated_row_excuses_an_acknowledged_write_only_if_all_replicas_were_removed(
+    monkeypatch: pytest.MonkeyPatch, is_lost: bool, status: str, excused: list[str]
 ) -> None:
     bench = Bench()
     world, removed = bench.world, bench.world.hosts[bench.other]
     removed.disk.put(OBJECTS, SKEY, encode_record(SKEY, dvv.encode([OLD])))
     ComparedRows(removed.disk).set(SKEY, Difference(OUTDATED, [put_id("a1")]))
     monkeypatch.setattr(ReturnCheck, "is_active", property(lambda x: x is removed.node.returning))
+    world.oracle.writes["a1"].status = status
     if is_lost:
         world.census.lost_partitions.add(ring.partition_of(KEY, world.config.partitions))
     restoring.excuse_offered_writes(world)

@@ -3,11 +3,14 @@
 The final checks excuse the absence of a write only if a removed node offers it by default, or with
 `--all` if every replica of its partition was removed. At the end of the run, an operator restores
 those rows, and their replicas must then have them.
+
+A put with an unknown outcome may also need `--all`. It leaves no hint, so its node cannot tell that
+the ring lacks it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 import msgspec
 
@@ -24,6 +27,7 @@ from dynamo.sim.admin.inspector import AdminEndpoint
 from dynamo.sim.checkers import crdts
 from dynamo.sim.checkers.disks import DotChecker, clock_of, holds
 from dynamo.sim.checkers.exemptions import Exemption
+from dynamo.sim.checkers.history import OK, Write
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Frame
 
@@ -31,17 +35,23 @@ POLL_MS = 100
 TIMEOUT_MS = 1_000
 RESTORE_MS_MAX = 60_000
 
+Rows = dict[str, dict[bytes, dvv.Clock]]  # by node and storage key
 
-def _offered(world: World) -> dict[str, dict[bytes, dvv.Clock]]:
-    """Return the rows that `dynamo quarantine --restore` must restore, by node and storage key."""
-    lost = world.census.lost_partitions
+
+def _offered(world: World) -> Rows:
+    """Return the rows that `dynamo quarantine --restore` must restore."""
+    return _quarantined(world, world.census.lost_partitions)
+
+
+def _quarantined(world: World, with_outdated: Collection[int]) -> Rows:
+    """Return the recent rows of the removed nodes, and the outdated rows of some partitions."""
     return {
         name: {
             storage_key: dvv.decode(host.node.replica.obj(storage_key))
             for storage_key, difference in ComparedRows(host.disk).entries(
                 b"", RowBudget(host.disk, 1 << 30)
             )
-            if difference.kind != OUTDATED or partition_of_storage_key(storage_key) in lost
+            if difference.kind != OUTDATED or partition_of_storage_key(storage_key) in with_outdated
         }
         for name, host in world.hosts.items()
         if host.node is not None and host.node.returning.is_active
@@ -50,18 +60,26 @@ def _offered(world: World) -> dict[str, dict[bytes, dvv.Clock]]:
 
 def excuse_offered_writes(world: World) -> None:
     """Permit the absence of the writes that the offered rows contain or have superseded."""
-    offered = [row for rows in _offered(world).values() for row in rows.items()]
-    if not offered:
+    every_row = _quarantined(world, range(world.config.partitions))
+    unacknowledged = [write for write in _writes_in(world, every_row) if write.status != OK]
+    for write in (*_writes_in(world, _offered(world)), *unacknowledged):
+        write.exemption = Exemption.ONLY_ON_REMOVED_NODES
+
+
+def _writes_in(world: World, quarantined: Rows) -> Iterator[Write]:
+    """Yield the writes that these rows contain or have superseded."""
+    rows = [row for of_node in quarantined.values() for row in of_node.items()]
+    if not rows:
         return
     dots = _dot_checker(world)
     put_ids = {uid: put_id for put_id, uid in world.uids.items()}
-    for storage_key, clock in offered:
+    for storage_key, clock in rows:
         key, counters = full_key_of(storage_key), dvv.context_of(clock)
         seen = world.oracle.seen(key, [world.uids.get(x, "") for x in dvv.ids_of(clock)])
         for write in world.oracle.writes_of(key):
             own_dots = dots.of(put_ids.get(write.uid, b""))
             if write.bit & seen or any(n <= counters.get(actor, 0) for actor, n in own_dots):
-                write.exemption = Exemption.ONLY_ON_REMOVED_NODES
+                yield write
 
 
 def excuse_resent_puts(world: World) -> None:
