@@ -306,8 +306,12 @@ class Survey(NamedTuple):
     @property
     def not_serving(self) -> list[str]:
         """Nodes that count toward no quorum. A removed node does not, even while it runs."""
-        departed = [name for name, reply in self.replies.items() if reply.get("departed")]
-        return [*self.unavailable, *self.awaiting_ring, *departed]
+        return [*self.unavailable, *self.awaiting_ring, *self.departed]
+
+    @property
+    def departed(self) -> list[str]:
+        """Nodes that report that they have left or been removed. Others may not know it yet."""
+        return [name for name, reply in self.replies.items() if reply.get("departed")]
 
     @property
     def drained(self) -> list[str]:

@@ -10,6 +10,7 @@ from dynamo.admin.connection import Topology
 from dynamo.admin.drain import check_safe_to_stop
 from dynamo.admin.errors import Refused
 from dynamo.admin.health.findings import ALL_SERVED, CRITICAL, CheckInput
+from dynamo.admin.health.node_checks import site_availability
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey
@@ -45,3 +46,12 @@ def test_node_that_serves_nothing_is_safe_to_stop(state: str) -> None:
         check_safe_to_stop(survey_of(replies, w=3), "n3")
     replies["n3"][state] = True
     check_safe_to_stop(survey_of(replies, w=3), "n3")
+
+
+def test_health_reports_a_removal_that_only_the_removed_node_has_heard_of() -> None:
+    """The member that listed the statuses has not received the commit yet."""
+    replies: dict[str, Any] = {name: {"peers": {}} for name in NAMES}
+    replies["n3"]["departed"] = True
+    (finding,) = site_availability(CheckInput(survey_of(replies, r=3), Membership({}, {}, [])))
+    assert finding.level == CRITICAL
+    assert finding.what.endswith("fewer than R=3 replicas left after the removal of n3")

@@ -129,7 +129,11 @@ def site_availability(inputs: CheckInput) -> Iterator[Finding]:
     gone = f"{describe_unavailable(survey)}; " if away else ""
     full = [name for name in survey.disk_full if name not in away]
     drained = [name for name, reply in survey.replies.items() if reply.get("draining")]
-    removed = [x for x in survey.ring.nodes if inputs.membership.transition(x) == "removed"]
+    removed = [
+        name
+        for name in survey.ring.nodes
+        if name in survey.departed or inputs.membership.transition(name) == "removed"
+    ]
     if finding := _removed_replicas(survey, removed):
         yield finding
     elif live < survey.w:
