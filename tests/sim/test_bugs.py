@@ -12,6 +12,7 @@ from __future__ import annotations
 import importlib
 import pkgutil
 from collections.abc import Callable, Iterator
+from dataclasses import fields
 from functools import cache
 from types import ModuleType
 from typing import Any
@@ -31,7 +32,7 @@ from dynamo.sim.campaigns.bug_search import INVARIANTS, BugSearch
 from dynamo.sim.checkers.oracle import StopRun
 from dynamo.sim.cluster.world import World
 from dynamo.sim.runs import simulation
-from dynamo.sim.runs.profiles import PROFILES, short
+from dynamo.sim.runs.profiles import PROFILES, draw, short
 from dynamo.sim.runs.simulation import Draw
 
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
@@ -190,6 +191,30 @@ def test_zoo_has_enough_bugs_each_with_a_description_and_source() -> None:
         assert bug.description.endswith("."), bug.name
         assert bug.source, bug.name
         assert bug.invariants, bug.name
+
+
+def faults_actions_and_options(scenario: Draw) -> set[str]:
+    names = {*scenario.kinds}
+    for client in filter(None, scenario.habits):
+        names |= {action for action, weight in client.weights.items() if weight}
+        names |= {field.name for field in fields(client) if getattr(client, field.name) is True}
+    return names
+
+
+def test_profile_of_each_bug_has_the_faults_actions_and_options_of_its_trigger() -> None:
+    """Otherwise no seed of `dynamo sim zoo` can detect the bug."""
+
+    @cache
+    def generated(profile: str) -> set[str]:
+        return {x for seed in range(60) for x in faults_actions_and_options(draw(seed, profile))}
+
+    in_every_trigger = faults_actions_and_options(triggers.scenario_with()(short(0)))
+    missing = {}
+    for bug in bugs.BUGS.values():
+        needed = faults_actions_and_options(bug.tailored(0)) - in_every_trigger
+        if not bug.rare and (names := needed - generated(bug.profile_for("default"))):
+            missing[bug.name] = names
+    assert missing == {}
 
 
 @pytest.mark.heavy

@@ -91,6 +91,7 @@ def late_answer_given_to_the_next(patcher: Patcher) -> None:
     trigger=scenario_with(
         weather=LOSSY, clients=1, load_ms=300, weights={"bulk": 1}, groups_calls=True
     ),
+    profile="swarm",
 )
 def only_the_first_of_a_group_has_a_timer(patcher: Patcher) -> None:
     """Of the operations that start together, only the first is retried or times out."""

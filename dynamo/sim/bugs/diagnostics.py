@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from dynamo.admin import drain
@@ -34,8 +35,12 @@ def full_disk_called_writable(patcher: Patcher) -> None:
 @bug("I29: a false alarm", "I29", trigger=_drill())
 def one_failure_called_an_outage(patcher: Patcher) -> None:
     """Health checks require every replica for a read."""
-    real = Survey.partitions_below
-    patcher.set(Survey, "unreadable_partitions", lambda self, *_: real(self, self.ring.n))
+
+    def below_n(self: Survey, level: int, without: Iterable[str] = ()) -> list[int]:
+        return self.partitions_below(self.ring.n, without)
+
+    patcher.set(Survey, "unreadable_partitions", below_n)
+    patcher.set(Survey, "partitions_without_quorum", below_n)
 
 
 @bug("I30: the guard must consider the other nodes", "I30", trigger=_drill())

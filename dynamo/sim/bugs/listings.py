@@ -11,7 +11,7 @@ from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import scenario_with
 
-bug = BugRegistry()
+bug = BugRegistry("swarm")
 
 OVERTAKEN = scenario_with(weights={"overtake": 1}, nodes=3)
 

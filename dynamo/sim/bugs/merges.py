@@ -103,7 +103,13 @@ _RENEWING = scenario_with(
 )
 
 
-@bug("T6: an expired state may have been renewed elsewhere", "I8", "I7", trigger=_RENEWING)
+@bug(
+    "T6: an expired state may have been renewed elsewhere",
+    "I8",
+    "I7",
+    trigger=_RENEWING,
+    profile="swarm",
+)
 def expiry_counts_as_removal(patcher: Patcher) -> None:
     """An update of an expired CRDT treats the expired contents as removed."""
     real = CrdtUpdate._merged_inputs

@@ -131,7 +131,7 @@ def turn_handed_on_with_siblings(patcher: Patcher) -> None:
     patcher.set(Queues, "ended", ended)
 
 
-@bug("D4", "I35", trigger=MERGING)
+@bug("D4", "I35", trigger=MERGING, profile="swarm")
 def rejected_write_back_counts_as_read(patcher: Patcher) -> None:
     """After a rejected write-back, the caller's next put replaces the values in the CONFLICT."""
     real = writing.record_unknown_outcome

@@ -86,7 +86,7 @@ def full_disk_refuses_tombstones(patcher: Patcher) -> None:
     patcher.set(Replica, "has_room", lambda self, *args, **kwargs: self._store.has_free_space())
 
 
-@bug("I38: 0.7.0 used up its reserve", "I38", trigger=FULL_DISKS)
+@bug("I38: 0.7.0 used up its reserve", "I38", trigger=FULL_DISKS, profile="swarm")
 def full_disk_accepts_small_values(patcher: Patcher) -> None:
     """A full disk stores objects of up to 512 bytes."""
     real = Replica.has_room
@@ -100,7 +100,7 @@ def full_disk_accepts_small_values(patcher: Patcher) -> None:
     patcher.set(Replica, "has_room", has_room)
 
 
-@bug("N3", "I38", trigger=FULL_DISKS)
+@bug("N3", "I38", trigger=FULL_DISKS, profile="swarm")
 def writes_never_paused(patcher: Patcher) -> None:
     """A node continues to write although its disk has no space at all."""
     patcher.set(WritePause, "toggle", lambda self: None)
