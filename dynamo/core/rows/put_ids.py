@@ -309,8 +309,13 @@ class PutIds:
             surplus -= dropped if is_last_resort else count - len(superseded)
         due_ms = self._first_due_ms() or now + self._memory_ms
         self.expire_due_ms = due_ms if due_ms > now else now + EXPIRE_EVERY_MS
-        if len(superseded) > self._config.ids_max:
+        if self.has_surplus:
             self.expire_due_ms = 0  # the excess consists of ids that rows still hold
+
+    @property
+    def has_surplus(self) -> bool:
+        """Whether there are more than `ids_max` ids. Even a paused node then evicts some."""
+        return len(self.superseded_ids) > self._config.ids_max
 
     def _head_due_ms(self, queue: ExpiryQueue) -> int:
         return max(queue[0][0], self._hold_ids_ms)

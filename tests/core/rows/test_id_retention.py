@@ -159,6 +159,21 @@ def test_a_put_forwarded_by_a_node_that_is_cut_off_survives_ids_max():
     assert manual_ring.read(a, r=3) == []
 
 
+def test_a_node_without_disk_space_stays_within_ids_max_when_it_marks_forwarded_puts():
+    manual_ring = ManualRing(nodes=4, partitions=1, timeout_ms_max=2_000, ids_max=IDS_MAX)
+    owners = manual_ring.owners()
+    (outsider,) = set(manual_ring.names) - set(owners)
+    overwrite(manual_ring, owners[0], 2 * IDS_MAX, "other")
+    assert isinstance(manual_ring.put(outsider, "resent"), m.PutOk)
+    for name in owners:
+        manual_ring.stores[name].disk_exhausted = True
+    manual_ring.isolate(outsider)
+    manual_ring.run(1_000)
+    ids = [manual_ring.nodes[name].replica.ids for name in owners]
+    assert any(each.is_resent(PUT) for each in ids)
+    assert [len(each.superseded_ids) for each in ids] == [IDS_MAX] * 3
+
+
 def test_a_hint_keeps_the_id_of_a_resent_put_among_many_later_ones():
     manual_ring = ManualRing(nodes=4)
     a, b, _ = manual_ring.owners()
