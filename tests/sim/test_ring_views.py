@@ -156,3 +156,19 @@ def test_a_put_is_late_only_if_no_frame_of_its_client_reached_the_node_sooner(
         world.acks.note_delay("c0", world.hosts["n1"], delay_ms)
     world.acks.note_received("c0", world.hosts["n1"], put)
     assert world.oracle.late_first_requests == expected
+
+
+@pytest.mark.parametrize(("has_departed", "expected"), [(True, []), (False, ["I11"])])
+def test_only_a_departed_node_may_replace_its_own_removal_of_a_member_with_an_older_one(
+    has_departed: bool, expected: list[str]
+) -> None:
+    """In one step, it takes back its removal of n2, and then learns of the ring's."""
+    network = Network(random.Random(1), NetworkConditions())
+    world = World(1, ["n1", "n2", "n3"], CONFIG, network, Oracle())
+    world.start("n1")
+    if has_departed:
+        world.hosts["n1"].node.cluster.change("w/n1", DesiredStatus(2, REMOVED, 1, 0))
+    store(world, "n1", b"w/n2", DesiredStatus(2, REMOVED, 1, FORCED))
+    world.judges = [OwnershipChecker(world)]
+    store(world, "n1", b"w/n2", DesiredStatus(2, REMOVED, 1, 0))
+    assert numbers(world) == expected

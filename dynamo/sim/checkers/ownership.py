@@ -19,7 +19,7 @@ from collections import Counter
 import msgspec
 
 from dynamo.core.base.spaces import RING
-from dynamo.core.cluster.items import IN, KINDS, LEAVING, LEFT, UNKNOWN
+from dynamo.core.cluster.items import IN, KINDS, LEAVING, LEFT, REMOVED, UNKNOWN, DesiredStatus
 from dynamo.core.cluster.ring import DONE, SWITCHED, Ownership
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.safety.paxos import AcceptorState
@@ -70,10 +70,8 @@ class OwnershipChecker(Checker):
     def _compare(self, host: Host, key: str, before: bytes | None, after: bytes) -> None:
         kind = KINDS[key[0]]
         new = kind.parse(tuple(_decode(after)))
-        # A departed node defers to the ring about other nodes (G2). The ring ignores its state.
-        defers = key[0] == "w" and new.status == IN and key[2:] != host.name and _has_departed(host)
-        if before is not None and not defers:
-            old = kind.parse(tuple(_decode(before)))
+        old = None if before is None else kind.parse(tuple(_decode(before)))
+        if old is not None and not (key[0] == "w" and _defers_to_the_ring(host, key[2:], old, new)):
             if kind.order(new) < kind.order(old):
                 number = "I10" if key[0] == "r" else "I11"
                 self.oracle.accuse(number, b"", f"{host.name} rolls {key} back from {old} to {new}")
@@ -184,5 +182,11 @@ class OwnershipChecker(Checker):
                     )
 
 
-def _has_departed(host: Host) -> bool:
-    return host.node is not None and host.node.cluster.has_departed(host.name)
+def _defers_to_the_ring(host: Host, name: str, old: DesiredStatus, new: DesiredStatus) -> bool:
+    """Return whether a departed node may have taken back its removal of another node (G2).
+
+    In the same step, it may then have learned of the ring's own removal of that node.
+    """
+    has_departed = host.node is not None and host.node.cluster.has_departed(host.name)
+    is_reinstated = new.status == IN or old.status == new.status == REMOVED
+    return has_departed and name != host.name and is_reinstated
