@@ -18,6 +18,7 @@ from dynamo.core.base.spaces import OBJECTS, RING
 from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, IN, REMOVED, DesiredStatus
+from dynamo.core.values import dvv
 from dynamo.sim.admin.operators import Operator, Step
 from dynamo.sim.checkers.degraded import DegradedChecker
 from dynamo.sim.checkers.exemptions import Exemption
@@ -291,3 +292,20 @@ def test_an_inspection_notices_a_row_that_changes_without_being_purged(bench):
     assert final_checks._rows(bench.world) == before
     disk.put(OBJECTS, SKEY, b"a released value")
     assert final_checks._rows(bench.world) != before
+
+
+@pytest.mark.parametrize(
+    ("before_ms", "after_ms", "is_excused"),
+    [(1_000, 9_000, True), (9_000, 1_000, True), (9_000, 8_000, False), (1_000, 2_000, False)],
+)
+def test_a_listing_may_differ_from_a_get_if_the_ring_time_passes_an_expiry_in_either_direction(
+    bench, monkeypatch, before_ms, after_ms, is_excused
+):
+    """When a third node leaves, the other two go back to the earlier of their clocks."""
+    expiring = list(value("a1"))
+    expiring[dvv.EXPIRES_MS] = 5_000
+    bench.store((A, 1, [tuple(expiring)]))
+    rows = {"n1": {SKEY: bench.disk(0).peek(OBJECTS, SKEY)}}
+    ring_times = Mock(side_effect=[{"n1": before_ms}, {"n1": after_ms}])
+    monkeypatch.setattr(final_checks, "_ring_times", ring_times)
+    assert final_checks._expiry_test(bench.world, rows)(KEY) == is_excused

@@ -103,11 +103,15 @@ def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) 
 
 
 def _expiry_test(world: World, rows: Rows) -> Callable[[bytes], bool]:
-    """Return a function for whether any value of a key has expired since now, on any node."""
-    since_ms = min(_ring_times(world, world.now_ms).values()) - CLOCKS_OFF_MS
+    """Return a function for whether any value of a key has expired since now, on any node.
+
+    The ring time can also go back past an expiry, if a node leaves and only two clocks remain.
+    """
+    initial_ms = list(_ring_times(world, world.now_ms).values())
 
     def has_expired(key: bytes) -> bool:
-        until_ms = max(_ring_times(world, world.now_ms).values()) + CLOCKS_OFF_MS
+        times_ms = [*initial_ms, *_ring_times(world, world.now_ms).values()]
+        since_ms, until_ms = min(times_ms) - CLOCKS_OFF_MS, max(times_ms) + CLOCKS_OFF_MS
         storage_key = ring.storage_key(key, world.config.partitions)
         return any(
             since_ms <= value[dvv.EXPIRES_MS] <= until_ms
