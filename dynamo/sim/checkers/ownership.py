@@ -81,7 +81,7 @@ class OwnershipChecker(Checker):
             self._stored.setdefault((int(key[2:]), new.ver), set()).add(host.name)
             if new.phase >= SWITCHED:
                 self._informed.setdefault((int(key[2:]), new.ver), {})[host.name] = host.disk
-            if before is not None and _decides_alone(host, old.readers):
+            if old is not None and _decides_alone(host, old.readers):
                 self._note_unseen_switch(host, int(key[2:]), old, new)
             self._check_register(host, int(key[2:]), new)
 
