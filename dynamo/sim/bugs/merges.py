@@ -43,6 +43,7 @@ def update_repeated_elsewhere(patcher: Patcher) -> None:
     "T2: an observed element that is absent was removed",
     "I8",
     trigger=scenario_with("isolate", nodes=3, apart=True, weights={"tag": 1}),
+    rare=True,
 )
 def only_what_is_held_is_known(patcher: Patcher) -> None:
     """A CRDT's causal context lists only its surviving updates instead of all observed ones."""
@@ -127,6 +128,7 @@ def expiry_counts_as_removal(patcher: Patcher) -> None:
     "T7: a resent addition counts once",
     "I8",
     trigger=scenario_with("isolate", nodes=3, weights={"tag": 1}, every_ms=400, longest_ms=800),
+    rare=True,
 )
 def resent_addition_survives_its_removal(patcher: Patcher) -> None:
     """A merge keeps the first attempt of an addition whose retry was removed."""

@@ -80,7 +80,7 @@ def release_drops_the_clock_of_a_hint(patcher: Patcher) -> None:
     patcher.set(ValueRelease, "_release_hint", _release_hint)
 
 
-@bug("I32: tombstones free the disk", "I32", trigger=FILLING)
+@bug("I32: tombstones free the disk", "I32", trigger=FILLING, rare=True)
 def full_disk_refuses_tombstones(patcher: Patcher) -> None:
     """A full disk refuses all hints and replicated rows, also those without a payload."""
     patcher.set(Replica, "has_room", lambda self, *args, **kwargs: self._store.has_free_space())
