@@ -112,6 +112,9 @@ def trial_failure(host: str, output: str) -> HostError:
     if _DISK_FULL.search(output):
         cause = f"{host} has too little disk space for {TRIAL} or for temporary files"
         advice = "Free some space there"
+    elif "requires a different Python" in output:
+        cause = f"the wheel needs a newer Python than {VENV} has on {host}"
+        advice = "See 'Change the Python version' in `dynamo docs restart-and-upgrade`"
     elif "No matching distribution" in output:
         cause = f"{host} cannot obtain a dependency of the wheel"
         advice = "If it has no package index, name a directory with all the wheels that it needs"

@@ -41,6 +41,7 @@ def test_releases_are_ordered_as_pip_orders_them():
     [
         ("[Errno 28] No space left on device", "too little disk space"),
         ("No matching distribution found for rich", "cannot obtain a dependency"),
+        ("requires a different Python: 3.11.2 not in '>=3.14'", "needs a newer Python"),
         ("not a supported wheel on this platform", "the wheel does not work"),
     ],
 )

@@ -19,7 +19,7 @@ from tests.system.workstation import operator as operator
 pytestmark = [pytest.mark.net, pytest.mark.heavy, pytest.mark.timeout(3600)]
 
 START = "dynamo hosts start prod/n1.toml prod/n2.toml prod/n3.toml"
-ACCEPTED, REJECTED = "rich==13.9.4", "mmh3==4.1.0"  # by the wheel
+ACCEPTED, REJECTED = "rich==13.9.4", "sortedcontainers==2.3.0"  # by the wheel
 WITH_SHELL_SCRIPT = "0.9.0"
 # Runs a command on a terminal, and types the password when it is asked for.
 TYPIST = """
@@ -58,7 +58,7 @@ def logins(operator: Operator, number: int) -> int:
 
 
 def deploy(operator: Operator) -> None:
-    download = [sys.executable, "-m", "pip", "-q", "download", "--python-version=3.11", "--no-deps"]
+    download = [sys.executable, "-m", "pip", "-q", "download", "--python-version=3.14", "--no-deps"]
     subprocess.run([*download, "-d", operator.folder / "wheels", ACCEPTED, REJECTED], check=True)
     operator.install(WORKSTATION, CURRENT)
     operator.run("echo 'User ops' >> ~/.ssh/config")
@@ -84,7 +84,7 @@ def upgrade_and_downgrade(operator: Operator) -> None:
     assert operator.hosts.run(1, "ls /opt; umount /opt/dynamo /opt /kept") == "dynamo\n"
 
     printed = continue_after(operator, "dynamo hosts upgrade new", "Restarting n1", 0.7)
-    assert re.findall(r"(\S+) needs (\S+)", printed) == [("10.0.0.2", "mmh3")]
+    assert re.findall(r"(\S+) needs (\S+)", printed) == [("10.0.0.2", "sortedcontainers")]
     assert f"responding nodes run {CURRENT}" in printed
     printed = continue_after(operator, "dynamo hosts downgrade old n3", "Restarting n3", 0.7)
     assert f"n3 runs {PREVIOUS}" in printed

@@ -24,6 +24,7 @@ from tests.system.workstation import (
     WITH_SECOND_DISK,
     WORKSTATION,
     Operator,
+    download_dependencies,
     text_of,
 )
 from tests.system.workstation import operator as operator
@@ -200,6 +201,28 @@ def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(operator: Operato
     with operator.writing():
         upgrade_runbook.follow_the_page(operator)
     operator.verify()
+
+
+def test_hosts_with_an_earlier_python_refuse_the_wheel_until_they_have_moved(operator) -> None:
+    (previous,) = (operator.folder / "wheels").glob(f"dynamo_ring-{PREVIOUS}-*.whl")
+    download_dependencies(previous, "3.11")
+    operator.members = (1, 2, 3)
+    operator.python_of = dict.fromkeys(operator.members, "python3")
+    deploy(operator, PREVIOUS)
+    operator.run(f"cp {operator.folder}/wheels/dynamo_ring-*.whl .; {upgrade_runbook.PLACE_WHEELS}")
+    operator.run("scp root@10.0.0.1:/opt/dynamo/bin/dynamo-hosts.sh earlier.sh")
+    heading = "Change the Python version"
+    before, after = upgrade_runbook.inline_commands(RESTARTS, heading)
+    with operator.writing():
+        assert heading in operator.run(upgrade_runbook.UPGRADE, code=1)
+        assert "different Python" in operator.run("./earlier.sh upgrade new-wheel/*.whl", code=1)
+        assert f"responding nodes run {PREVIOUS}" in operator.run("dynamo version")
+        for number in operator.members:
+            operator.run(for_host(number, before))
+            operator.hosts.run(number, for_host(number, text_of(RESTARTS, heading)))
+            operator.run(after)
+        operator.run(upgrade_runbook.UPGRADE)
+    upgrade_runbook.check_release(operator, CURRENT)
 
 
 @pytest.mark.parametrize("release", [PREVIOUS, CURRENT])

@@ -22,6 +22,7 @@ from tests.support.hosts.debian_hosts import DebianHosts
 
 WORKSTATION, WITH_SECOND_DISK = 9, 3
 MEMBERS = (1, 2, 3, 4)
+PIP = (sys.executable, "-m", "pip", "--quiet")
 # The application applies the changes in a file, or else prints all of its keys.
 APPLICATION = """
 import json, sys, dynamo
@@ -48,12 +49,17 @@ def for_wheel(release: str, text: str) -> str:
     return re.sub(r"dynamo_ring-\S+\.whl", f"dynamo_ring-{release}-py3-none-any.whl", text)
 
 
+def download_dependencies(wheel: Path, python_version: str) -> None:
+    """Put the wheels that a host with this Python needs beside a wheel of dynamo."""
+    options = [f"--python-version={python_version}", "--only-binary=:all:", "-d", wheel.parent]
+    subprocess.run([*PIP, "download", *options, f"{wheel}[metrics]"], check=True)
+
+
 def build_wheels(folder: Path) -> None:
-    """Build both releases from git, and download their dependencies for Debian's Python.
+    """Build both releases from git, and download their dependencies for the hosts' Python.
 
     The wheels are not compiled, because this Python may differ from that of the hosts.
     """
-    pip = [sys.executable, "-m", "pip", "--quiet"]
     # The index, because the copy that `.ci/run` tests has no commit.
     current = subprocess.check_output(["git", "-C", ROOT, "write-tree"], text=True).strip()
     for name, tree in (("previous", RELEASES[PREVIOUS]), ("current", current)):
@@ -61,10 +67,9 @@ def build_wheels(folder: Path) -> None:
         source.mkdir(parents=True)
         packed = subprocess.check_output(["git", "-C", ROOT, "archive", tree])
         subprocess.run(["tar", "-xC", source], input=packed, check=True)
-        subprocess.run([*pip, "wheel", "--no-deps", "-w", folder, source], check=True)
-    download = [*pip, "download", "--python-version=3.11", "--only-binary=:all:", "-d", folder]
+        subprocess.run([*PIP, "wheel", "--no-deps", "-w", folder, source], check=True)
     for wheel in [*folder.glob("dynamo_ring-*.whl")]:
-        subprocess.run([*download, f"{wheel}[metrics]"], check=True)
+        download_dependencies(wheel, "3.14")
 
 
 # Overwrites and deletes its keys until a file appears, and fails if a call does.
@@ -101,6 +106,7 @@ class Operator(Terminal):
         self.expected = {"7": "tea"}  # from the guide
         self.members: tuple[int, ...] = MEMBERS
         self.hosts_of = {number: number for number in MEMBERS}
+        self.python_of: dict[int, str] = {}  # the hosts that are installed with another Python
         self.round = 0
         self.busy = "none"  # the prefix of the keys that a running application changes
         self.run("export PATH=/opt/dynamo/bin:$PATH SHOP=shop.key")
@@ -131,7 +137,9 @@ class Operator(Terminal):
 
     def install(self, number: int, release: str) -> None:
         self.hosts.run(number, f"cp {self.folder}/wheels/dynamo_ring-{release}-*.whl .")
-        self.hosts.run(number, for_wheel(release, text_of(THREE_HOSTS, "1. Install")))
+        commands = for_wheel(release, text_of(THREE_HOSTS, "1. Install"))
+        python = self.python_of.get(number, "python3.14")
+        self.hosts.run(number, commands.replace("python3.14", python))
 
     def new_host(self, number: int, release: str) -> None:
         self.hosts.boot(number)

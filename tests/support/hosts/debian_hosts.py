@@ -1,7 +1,9 @@
 """Debian 12 containers with their own systemd and sshd, on a private network without a gateway.
 
-They need root, and Debian's packages debootstrap, systemd-container and iproute2. Building the
-image takes a few minutes: set DEBIAN_IMAGE to a directory in which to keep it.
+Besides Debian's `python3`, which is too old for this release, they have conda-forge's `python3.14`.
+
+They need root, micromamba, and Debian's packages debootstrap, systemd-container and iproute2.
+Building the image takes a few minutes: set DEBIAN_IMAGE to a directory in which to keep it.
 """
 
 from __future__ import annotations
@@ -137,12 +139,19 @@ class DebianHosts:
 
 @pytest.fixture
 def debian_hosts(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[DebianHosts]:
-    if os.geteuid() or not all(map(shutil.which, ("debootstrap", "systemd-nspawn", "ip"))):
-        pytest.skip("needs root, debootstrap, systemd-container and iproute2")
+    programs = ("debootstrap", "systemd-nspawn", "ip", "micromamba")
+    if os.geteuid() or not all(map(shutil.which, programs)):
+        pytest.skip("needs root, debootstrap, systemd-container, iproute2 and micromamba")
     image = Path(os.environ.get("DEBIAN_IMAGE") or tmp_path_factory.getbasetemp() / "debian")
     if not (image / "usr/bin/sudo").exists():
         options = ["--variant=minbase", f"--include={PACKAGES}"]
         subprocess.run(["debootstrap", *options, "bookworm", image], check=True)
+    if not (link := image / "usr/local/bin/python3.14").is_symlink():
+        # A conda environment contains its own path, which must be the one that it has on a host.
+        place = ["-p", image / "opt/python", "--relocate-prefix", "/opt/python"]
+        create = ["micromamba", "create", "-q", "-y", *place, "-c", "conda-forge", "python=3.14"]
+        subprocess.run(create, check=True)
+        link.symlink_to("/opt/python/bin/python3.14")
     hosts = DebianHosts(tmp_path, image)
     yield hosts
     hosts.close()
