@@ -13,7 +13,6 @@ from tests.tools.mutation.mutant import sample
 
 pytestmark = pytest.mark.thorough
 
-needs_monitoring = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs sys.monitoring")
 
 PRODUCT = """\
 class Shop:
@@ -85,7 +84,6 @@ def test_a_sample_depends_on_the_seed_and_not_on_the_other_mutants():
 
 
 @pytest.mark.heavy
-@needs_monitoring
 def test_each_mutant_gets_its_status_and_no_source_file_changes(project):
     done = python(project, "-c", PROGRAM)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -97,7 +95,6 @@ def test_each_mutant_gets_its_status_and_no_source_file_changes(project):
     assert (project / "shop/prices.py").read_text() == PRODUCT
 
 
-@needs_monitoring
 def test_no_mutant_runs_if_a_test_fails_without_one(project):
     (project / "test_shop.py").write_text(TESTS.replace("== 6", "== 7"))
     done = python(project, "-c", PROGRAM)
@@ -107,7 +104,6 @@ def test_no_mutant_runs_if_a_test_fails_without_one(project):
 
 
 @pytest.mark.heavy
-@needs_monitoring
 def test_the_command_runs_a_sample_and_then_only_its_survivors(project):
     pytest.importorskip("mutmut")
     command = "-m", "tests.tools.mutation", "--tests", "test_shop.py"

@@ -36,7 +36,7 @@ pytestmark = pytest.mark.thorough
 
 TOP_LEVEL = {
     *("setup.cfg", "pyproject.toml", "README.md", "dynamo", "tests", "bench"),
-    *(".ci", ".gitignore"),
+    *(".ci", ".gitignore", ".python-version"),
 }
 
 CORE_PACKAGES = {"mmh3", "sortedcontainers", "msgspec"}

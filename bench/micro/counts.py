@@ -72,8 +72,6 @@ def row(name: str, counts: Counts) -> str:
 
 def obstacle() -> str:
     """Return why this process cannot count bytecodes, or "" if it can."""
-    if sys.version_info < (3, 12):
-        return "counting bytecodes needs Python 3.12 or later"
     if sources.compiled():
         return f"compiled modules run no bytecodes; set {sources.VARIABLE}=0 to use their sources"
     return ""

@@ -40,7 +40,7 @@ class Meter(Protocol):
 class WorkMeter:
     """Counts each function's bytecodes, and its calls of Python and C functions.
 
-    It needs Python 3.12 or later, and does not see compiled modules.
+    It does not see compiled modules.
     """
 
     def __init__(self) -> None:

@@ -46,7 +46,7 @@ class _Cancelled(Exception):
 
 def run_jobs(
     jobs: Mapping[str, Job], on_wait: Callable[[], None]
-) -> Generator[tuple[str, Callable[[], None]], None, None]:
+) -> Generator[tuple[str, Callable[[], None]]]:
     """Start the jobs. Yield each name with a function that waits for the job, and raises its error.
 
     `on_wait` is called in this thread meanwhile. Closing the generator ends the jobs at their next

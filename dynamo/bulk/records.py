@@ -53,7 +53,7 @@ EXPIRED = "expired since it was exported"
 _BAD_NAME = "a key or bucket that is neither text nor b64"
 _BAD_VALUE = "a value that cannot be stored"
 _TAG = bytes([AUTO])
-# Python 3.14 parses deeper values than a client on an earlier version can decode.
+# Python parses deeper values than a client of an earlier release on Python 3.13 can decode.
 DEPTH_MAX = 800
 _pack = msgspec.msgpack.Encoder().encode
 _unpack: Callable[[bytes], Any] = msgspec.msgpack.Decoder().decode
@@ -201,7 +201,7 @@ def parse_values(fields: dict[str, Any], literal: bool = False) -> list[Stored]:
     fits = type(ends) is list and len(ends) == len(values)
     if not fits or not all(type(end) is int and 0 <= end < 1 << 63 for end in ends):
         raise BadLine("expires_ms that does not fit the values")
-    return list(map(Stored, payloads, ends))
+    return list(map(Stored, payloads, ends, strict=False))
 
 
 def parse_full_key(fields: Any, bucket: bytes) -> bytes:

@@ -145,7 +145,7 @@ def _collect(stored: Any, info: Any) -> Any:
         types = [field.type for field in info.fields]
         if getattr(info, "tag", None) is not None:
             types = [None, *types] if stored and stored[0] == info.tag else []
-    return [*map(_collect, stored, types), *stored[len(types) :]] if types else stored
+    return [*map(_collect, stored, types, strict=False), *stored[len(types) :]] if types else stored
 
 
 def _collect_fields(stored: dict[Any, Any], info: Any) -> dict[Any, Any]:

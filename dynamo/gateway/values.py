@@ -150,7 +150,7 @@ def entry_json(entry: Entry[bytes], with_values: bool = True) -> schemas.Entry:
     return schemas.Entry(
         key=key_json(entry.key),
         group=UNSET if entry.group is None else key_json(entry.group),
-        siblings=[*map(_sibling, payloads, entry.stamps)] if with_values else UNSET,
+        siblings=[*map(_sibling, payloads, entry.stamps, strict=False)] if with_values else UNSET,
         context=entry.context.to_token(),
         etag=f'"{entry.etag}"',
         expires_at=entry.expires_at,

@@ -15,7 +15,7 @@ from dynamo.storage.disk_waits import WaitStopwatch
 
 CHECK_S = 0.0005  # how often a slice checks whether it has waited, which costs two system calls
 
-Cursor = Generator[Row, None, None]
+Cursor = Generator[Row]
 
 
 class DiskLoader:

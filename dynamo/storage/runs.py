@@ -165,7 +165,7 @@ def _is_copy(last: dict[str, Any], legacy: list[int], identity: list[list[int]])
     if last.get("place", legacy) == legacy:
         return False
     known = last.get("born")
-    return known is None or not all(map(is_same, known, identity))
+    return known is None or not all(map(is_same, known, identity, strict=False))
 
 
 @cache

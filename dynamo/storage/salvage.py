@@ -26,7 +26,7 @@ from dynamo.storage.disk_format import IDENTITY_KEY, PREFIX, RUN_KEY, upper_boun
 from dynamo.storage.locking import locked
 from dynamo.storage.losses import Gap, Losses, ranges
 
-SpaceRows = Generator[tuple[int, bytes, bytes], None, None]  # each has a space, a key and a value
+SpaceRows = Generator[tuple[int, bytes, bytes]]  # each has a space, a key and a value
 
 
 class MissingRange(NamedTuple):

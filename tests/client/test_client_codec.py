@@ -67,7 +67,7 @@ def same(a: Any, b: Any) -> bool:
     if type(a) is not type(b):
         return False
     if isinstance(a, list | tuple):
-        return len(a) == len(b) and all(map(same, a, b))
+        return len(a) == len(b) and all(map(same, a, b, strict=False))
     if isinstance(a, dict):
         return list(map(type, a)) == list(map(type, b)) and all(same(a[k], b[k]) for k in a)
     if isinstance(a, dt.datetime | dt.time):

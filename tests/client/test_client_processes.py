@@ -266,7 +266,7 @@ def in_a_fork(call: Callable[[], Any]) -> Any:
     """Return what `call` returns or raises in a forked child, with a limit of 20 s."""
     reader, writer = os.pipe()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # 3.12: fork with threads
+        warnings.simplefilter("ignore", DeprecationWarning)  # fork with threads
         child = os.fork()
     if child == 0:
         try:

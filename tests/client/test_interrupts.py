@@ -88,7 +88,7 @@ class CtrlC:
         if frame.f_code.co_filename == __file__ or frame.f_code.co_filename in CALLBACKS:
             return None
         if event == "call":
-            frame.f_trace = self._trace  # Python 3.13 and later ignore the next line without it
+            frame.f_trace = self._trace  # Python ignores the next line without it
             frame.f_trace_opcodes = True
             frame.f_trace_lines = False
         elif event == "return":
@@ -140,7 +140,7 @@ def test_no_point_lies_in_the_closing_of_a_generator() -> None:
 
 
 def test_ordinary_calls_cause_no_exception_in_pyzmq(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On Python 3.12 and later, pyzmq discards a Ctrl-C that arrives while it raises one."""
+    """pyzmq discards a Ctrl-C that arrives while it raises one."""
     raised: list[str] = []
 
     def record(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -26,7 +26,7 @@ from dynamo.net.addresses import Address
 from tests.support import ROOT
 from tests.support.builds import release1
 from tests.support.builds.release1 import FIRST_RELEASE
-from tests.support.builds.releases import RELEASES, code_of, environment, unpack
+from tests.support.builds.releases import RELEASES, code_of, environment
 from tests.support.repetitions import each_value_once
 from tests.support.rings.processes.modify_load import Load
 
@@ -62,7 +62,7 @@ def ends_ms(ring: Any, key: str) -> int:
 
 def test_data_written_by_the_first_release_is_readable_and_writable(tmp_path: Path) -> None:
     with tarfile.open(release1.PACKED) as packed:
-        unpack(packed, tmp_path)
+        packed.extractall(tmp_path)
     check_stored_ring(tmp_path / "ring")
 
 

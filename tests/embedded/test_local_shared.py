@@ -276,7 +276,7 @@ os.waitpid(child, 0)
 
 @pytest.mark.heavy
 def test_forked_child_never_stops_the_parents_nodes_and_can_outlive_it(path: Path) -> None:
-    # Python 3.12 and later warn about every fork() in a process with threads.
+    # Python warns about every fork() in a process with threads.
     command = [sys.executable, "-W", "ignore:This process", "-c", FORKS, str(path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr) == ("1\n1\n", "")

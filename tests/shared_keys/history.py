@@ -44,10 +44,10 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
     is_increment: bool = False
     total: int | None = None  # the count that it returned
 
-    def precedes(self, other: "Call") -> bool:
+    def precedes(self, other: Call) -> bool:
         return self.end < other.start
 
-    def overlaps(self, other: "Call") -> bool:
+    def overlaps(self, other: Call) -> bool:
         return not (self.precedes(other) or other.precedes(self))
 
 

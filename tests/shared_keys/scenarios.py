@@ -49,7 +49,7 @@ class Actor:
 
     name: str
     kind: str
-    client: "Client"
+    client: Client
     options: dict
     worker: object = None
     caller: Caller = None

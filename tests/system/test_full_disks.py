@@ -43,7 +43,7 @@ class Nodes:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         ports = free_ports(2 * count)
         self.url = "dynamo://" + ",".join(f"127.0.0.1:{port}" for port in ports[:count])
-        nodes = list(map(NODE.format, self.names, ports, ports[count:]))
+        nodes = list(map(NODE.format, self.names, ports, ports[count:], strict=False))
         shared = SETTINGS.format(count) + "".join(f"[[members]]\n{node}" for node in nodes)
         for name, node in zip(self.names, nodes, strict=True):
             (home / f"{name}.toml").write_text(f'[node]\nengine="{engine}"\n{node}{shared}')

@@ -264,7 +264,7 @@ class _Batch:
             self._repeats.append(op)
         return is_repeated
 
-    def recover(self) -> Generator[list[Op], list[Op], None]:
+    def recover(self) -> Generator[list[Op], list[Op]]:
         """Wait for any backlog, and queue the reads to repeat. No operation may be active."""
         assert self.byte_window is not None, "it has recorded the late operations"
         late, self._late = self._late, []
@@ -295,7 +295,7 @@ def take_slice(finished: list[Op]) -> list[Op]:
 
 def stream(
     flows: Iterable[tuple[Any, Flow[Any]]], ended: Ended, pacing: Pacing, will_write: bool = False
-) -> Generator[list[Op], list[Op], None]:
+) -> Generator[list[Op], list[Op]]:
     """Run `flows` as capacity allows, and call `ended` with the key and outcome of each.
 
     With `will_write`, reads get the lower limits of writes, which would queue behind them.

@@ -86,7 +86,7 @@ def delete_all(
     return deleted
 
 
-def _pause(calls: CallContext, until_ms: int) -> Generator[list[Op], list[Op], None]:
+def _pause(calls: CallContext, until_ms: int) -> Generator[list[Op], list[Op]]:
     wait_ms = until_ms - calls.clock.now_ms()
     if wait_ms > 0:
         pause = Op(PAUSE, b"", calls.deadline_ms(wait_ms / 1000))

@@ -87,7 +87,7 @@ TRIES = 3
 MOVES_MAX = 16  # ring refreshes at one position
 
 Position = tuple[int, bytes]  # a partition, and the storage key to continue after (b"": its start)
-Fetch = Generator[list[Op], list[Op], None]
+Fetch = Generator[list[Op], list[Op]]
 
 
 class ScannedKey(NamedTuple):

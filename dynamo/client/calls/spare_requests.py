@@ -60,7 +60,7 @@ def _cancel_at_ms(last: Op, spare: list[Op]) -> int:
     return last.ended_ms + max(HEDGE_MS_MIN, last.ended_ms - last.started_ms)
 
 
-def _finish(timers: list[Timer]) -> Generator[list[Op], list[Op], None]:
+def _finish(timers: list[Timer]) -> Generator[list[Op], list[Op]]:
     ops: list[Op] = [Interrupt(timer) for timer in timers]
     left = len(timers) + len(ops)
     while left:

@@ -14,9 +14,9 @@ would otherwise stay in memory while an asyncio client is idle.
 ZeroMQ behaviour that shapes this module:
   * Descriptors are edge-triggered, and a send can consume the edge. EVENTS is therefore read after
     every send, until nothing is left to receive.
-  * On Python 3.12 and later, pyzmq runs bytecode while it builds a traceback, and discards a
-    KeyboardInterrupt that is raised there. `zmq.Again` is therefore avoided: a socket is queried
-    before every receive, and before a send to a node that is not known to be connected.
+  * pyzmq runs bytecode while it builds a traceback, and discards a KeyboardInterrupt that is raised
+    there. `zmq.Again` is therefore avoided: a socket is queried before every receive, and before a
+    send to a node that is not known to be connected.
   * `zmq_poll` is a cheaper query than EVENTS, but it releases the GIL, which other threads would
     take while this one holds the driver's lock. Only a single call uses it.
   * IMMEDIATE rejects a frame while there is no connection. Otherwise the frame would be queued and

@@ -58,7 +58,7 @@ PAGE_KEYS = 128  # read at once, and so the most entries that are buffered
 SMALL_PAGE_KEYS = 2  # after a failed read; the size doubles with each page that succeeds
 GRACE_MS_MAX = 500
 
-Steps = Generator[list[Op], list[Op], None]
+Steps = Generator[list[Op], list[Op]]
 
 
 class Watcher:

@@ -56,7 +56,7 @@ def plan(table: Table, members: Members, n: int) -> list[Owners]:
     weight); other nodes lose their partitions. Lists are shorter than `n` only if there are fewer
     members. Raises ValueError if there are no members, or if `n` or a weight is below 1.
 
-    Cost, Python 3.11: about 10 us per replica placed and up to 0.1 ms per replica moved on a join.
+    Cost: about 10 us per replica placed and up to 0.1 ms per replica moved on a join.
     """
     quota = Quota(members, n, len(table))
     order = sorted(range(len(table)), key=_scatter)

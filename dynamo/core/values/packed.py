@@ -97,7 +97,7 @@ def _are_flags(leaves: list[Any], known: Context) -> bool:
     places, counters, latest = flat[::3], flat[1::3], list(known.values())
     if 0 in counters or max(places, default=-1) >= len(latest):
         return False
-    return all(map(le, counters, map(latest.__getitem__, places)))
+    return all(map(le, counters, map(latest.__getitem__, places), strict=False))
 
 
 def with_known(state: PackedState, known: Context) -> PackedState:

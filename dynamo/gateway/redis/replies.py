@@ -8,8 +8,6 @@ have run is `refused`.
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from dynamo.client import errors
 from dynamo.client.protocol.outcomes import rename_option
 
@@ -36,7 +34,7 @@ def refused(message: str, code: str = UNSUPPORTED) -> ReplyError:
 
 
 # A str is a status, such as OK, and bytes are a bulk string.
-Reply: TypeAlias = "bytes | str | int | list[Reply] | dict[bytes, Reply] | ReplyError | None"
+type Reply = bytes | str | int | list[Reply] | dict[bytes, Reply] | ReplyError | None
 
 
 def encode(reply: Reply, version: int) -> bytes:

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass
 from importlib import import_module
 from pkgutil import walk_packages
-from types import CodeType, FrameType, TracebackType
+from types import CodeType, TracebackType
 from typing import Any, Self
 
 import dynamo.core
@@ -33,47 +33,25 @@ ABSTRACT_ERRORS = ("AssertionError", "NotImplementedError")
 class CallRecorder:
     """A context manager that records the functions in `directory` that are called.
 
-    From Python 3.12, only the first call of each function has a cost. Python 3.11 traces every
-    call of the current thread.
+    Only the first call of each function has a cost.
     """
 
     def __init__(self, directory: str) -> None:
         self._prefix = directory.replace("\\", "/") + "/"
         self._called: set[tuple[str, str]] = set()  # file and qualified name
 
-    if sys.version_info >= (3, 12):
+    def __enter__(self) -> Self:
+        monitoring = sys.monitoring
+        self._tool = min(TOOL_IDS, key=lambda tool: monitoring.get_tool(tool) is not None)
+        monitoring.use_tool_id(self._tool, "dynamo")  # raises ValueError if none is free
+        monitoring.register_callback(self._tool, monitoring.events.PY_START, self._on_start)
+        monitoring.set_events(self._tool, monitoring.events.PY_START)
+        monitoring.restart_events()  # an earlier recorder has disabled those that it saw
+        return self
 
-        def __enter__(self) -> Self:
-            monitoring = sys.monitoring
-            self._tool = min(TOOL_IDS, key=lambda tool: monitoring.get_tool(tool) is not None)
-            monitoring.use_tool_id(self._tool, "dynamo")  # raises ValueError if none is free
-            monitoring.register_callback(self._tool, monitoring.events.PY_START, self._on_start)
-            monitoring.set_events(self._tool, monitoring.events.PY_START)
-            monitoring.restart_events()  # an earlier recorder has disabled those that it saw
-            return self
-
-        def _stop(self) -> None:
-            sys.monitoring.set_events(self._tool, sys.monitoring.events.NO_EVENTS)
-            sys.monitoring.register_callback(self._tool, sys.monitoring.events.PY_START, None)
-            sys.monitoring.free_tool_id(self._tool)
-
-        def _on_start(self, code: CodeType, offset: int) -> object:
-            self._called.add((code.co_filename, code.co_qualname))
-            return sys.monitoring.DISABLE
-
-    else:
-
-        def __enter__(self) -> Self:
-            self._previous_tracer = sys.gettrace()
-            sys.settrace(self._on_call)
-            return self
-
-        def _stop(self) -> None:
-            sys.settrace(self._previous_tracer)
-
-        def _on_call(self, frame: FrameType, event: str, argument: Any) -> None:
-            code = frame.f_code
-            self._called.add((code.co_filename, code.co_qualname))
+    def _on_start(self, code: CodeType, offset: int) -> object:
+        self._called.add((code.co_filename, code.co_qualname))
+        return sys.monitoring.DISABLE
 
     def __exit__(
         self,
@@ -81,7 +59,9 @@ class CallRecorder:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._stop()
+        sys.monitoring.set_events(self._tool, sys.monitoring.events.NO_EVENTS)
+        sys.monitoring.register_callback(self._tool, sys.monitoring.events.PY_START, None)
+        sys.monitoring.free_tool_id(self._tool)
 
     def functions(self) -> set[str]:
         """Return the names of the code that was called, including lambdas and class bodies."""

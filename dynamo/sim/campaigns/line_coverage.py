@@ -79,7 +79,7 @@ class LineCoverage:
 def _functions(code: CodeType) -> Iterator[CodeType]:
     """Yield the code objects of a module's functions, excluding module and class bodies."""
     for part in code.co_consts:
-        if isinstance(part, CodeType) and part.co_name != "__annotate__":  # since Python 3.14
+        if isinstance(part, CodeType) and part.co_name != "__annotate__":
             if part.co_flags & 0x2:  # CO_NEWLOCALS: a function; a class body has none
                 yield part
             yield from _functions(part)

@@ -60,7 +60,7 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
         oracle.accuse("I6", prefix, f"a scan by {client.name} returned keys out of order")
 
 
-def fetch(walk: ScanWalk | RangeWalk) -> Generator[list[Op], None, None]:
+def fetch(walk: ScanWalk | RangeWalk) -> Generator[list[Op]]:
     """Run one fetch, submitting all its operations before returning any results to it."""
     flow = walk.fetch()
     ops = next(flow, None)

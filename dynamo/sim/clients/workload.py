@@ -59,7 +59,7 @@ EMPTY_BYTES = 12  # size of a sealed context for a key with no history
 CONTEXTS_KEPT = 4  # contexts of a key that a client may still use
 
 # A lane yields operations to wait for, or a delay in milliseconds.
-Lane = Generator[list[Op] | int, None, None]
+Lane = Generator[list[Op] | int]
 
 
 class Cancelled(DynamoError):
@@ -102,7 +102,6 @@ class LoadPacer:
         self.clients = len(each_ms)  # paced clients; the others are only counted
         self.begun = 0
         self._began_ms = began_ms
-        # `sum` rounds differently since Python 3.12, and a seed must run identically everywhere.
         self._per_ms = fsum(1 / ms for ms in each_ms)
 
     def behind(self, now_ms: int) -> float:

@@ -38,7 +38,7 @@ SEED_STRIDE = 1_000_003  # the distance between those seeds
 SLACK = 1.02  # a simpler scenario may have this many times more events
 
 Attempt = Generator[Draw, "Trial", bool]
-Steps = Generator[Draw, "Trial", None]
+Steps = Generator[Draw, "Trial"]
 
 
 class Trial(NamedTuple):

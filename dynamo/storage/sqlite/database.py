@@ -193,7 +193,7 @@ def read_value(connection: sqlite3.Connection, key: bytes) -> bytes | None:
 
 def read_rows(
     connection: sqlite3.Connection, start: bytes, end: bytes, reverse: bool = False
-) -> Generator[Row, None, None]:
+) -> Generator[Row]:
     """Yield the rows between two on-disk keys of one space, without the byte of the space."""
     outside = (KEY_FROM, (end,)) if reverse else (KEY_BEFORE, (start,))
     _check_key(connection.execute(*outside).fetchone())
@@ -214,7 +214,7 @@ def read_keys(connection: sqlite3.Connection, start: bytes, end: bytes, limit: i
     _check_key(connection.execute(KEY_BEFORE, (start,)).fetchone())
     rows = connection.execute(_KEYS, (start, end, limit)).fetchall()
     keys = [key for key, key_sum in rows if type(key) is bytes and crc32(key) == key_sum]
-    if len(keys) < len(rows) or not all(map(operator.lt, keys, [*keys[1:], end])):
+    if len(keys) < len(rows) or not all(map(operator.lt, keys, [*keys[1:], end], strict=False)):
         raise Corrupt("a key is out of order or does not match its checksum")
     return [key[1:] for key in keys]
 

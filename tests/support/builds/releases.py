@@ -32,12 +32,6 @@ BEFORE_0_5 = (*BEFORE_0_4, "0.4.0")
 WITH_STABLE_INTERNALS = (*BEFORE_0_5, "0.5.0", "0.6.0")
 
 
-def unpack(archive: tarfile.TarFile, folder: Path) -> None:
-    """Extract one of our own archives. Python has extraction filters only from 3.11.4."""
-    archive.extraction_filter = getattr(tarfile, "data_filter", None)
-    archive.extractall(folder)
-
-
 def code_of(revision: str) -> Path:
     """Return a directory with the package at a git revision, or skip the test if there is none."""
 
@@ -47,7 +41,7 @@ def code_of(revision: str) -> Path:
         if packed.returncode:
             pytest.skip(f"revision {revision} is not available: {packed.stderr.decode().strip()}")
         with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as files:
-            unpack(files, folder)
+            files.extractall(folder)
 
     return shared_build(revision, extract)  # which also shares the bytecode
 

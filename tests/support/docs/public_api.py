@@ -257,7 +257,7 @@ def _parameters(args: ast.arguments, module: str, arguments: Mapping[str, str]) 
             yield "/"
     if args.vararg or args.kwonlyargs:
         yield f"*{written(args.vararg)}" if args.vararg else "*"
-    yield from map(written, args.kwonlyargs, args.kw_defaults)
+    yield from map(written, args.kwonlyargs, args.kw_defaults, strict=False)
     if args.kwarg:
         yield f"**{written(args.kwarg)}"
 

@@ -65,7 +65,7 @@ class RedisClient:
             self.socket = tls.wrap_socket(self.socket, server_hostname=LOOPBACK)
         self.file = self.socket.makefile("rb")
 
-    def __enter__(self) -> "RedisClient":
+    def __enter__(self) -> RedisClient:
         return self
 
     def __exit__(self, *error: object) -> None:

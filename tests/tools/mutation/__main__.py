@@ -75,8 +75,8 @@ class MutationRun:
 
 def main() -> int:
     options = parse_arguments()
-    if sys.version_info < (3, 12) or find_spec("mutmut") is None:
-        sys.exit("A mutation run needs Python 3.12 or later, and: pip install -e '.[mutation]'")
+    if find_spec("mutmut") is None:
+        sys.exit("A mutation run needs mutmut: pip install -e '.[mutation]'")
     from tests.tools.mutation.catalog import Catalog, build_mutant
 
     print("Generating mutants", flush=True)

@@ -144,6 +144,6 @@ class Browser:
         self.cookie = response.headers.get("Set-Cookie", self.cookie).partition(";")[0]
         return json.loads(body) if response.status == 200 else response.status
 
-    def copy(self) -> "Browser":
+    def copy(self) -> Browser:
         """Return a browser that keeps the present cookie, whatever this one receives."""
         return Browser(self.port, self.cookie)

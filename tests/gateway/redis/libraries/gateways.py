@@ -54,7 +54,7 @@ class FailingProxy(ThreadingTCPServer):
         self.failures: Counter[str] = Counter()
 
     @contextmanager
-    def running(self) -> Iterator["FailingProxy"]:
+    def running(self) -> Iterator[FailingProxy]:
         with self:
             threading.Thread(target=self.serve_forever, args=[0.01], daemon=True).start()
             try:

@@ -39,7 +39,7 @@ class Load:
         self._stopping = threading.Event()
 
     @contextmanager
-    def running(self) -> Iterator["Load"]:
+    def running(self) -> Iterator[Load]:
         with ThreadPoolExecutor(len(self._steps)) as pool:
             self._futures = [pool.submit(self._repeat, i) for i in range(len(self._steps))]
             try:
@@ -60,7 +60,7 @@ class Load:
         def has_progressed() -> bool:
             for future in self._futures:
                 assert not future.done(), future.result()
-            return all(map(int.__ge__, self._counts, targets))
+            return all(map(int.__ge__, self._counts, targets, strict=False))
 
         until(has_progressed, 120)
 
