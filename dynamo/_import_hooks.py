@@ -91,7 +91,7 @@ def _table_text() -> str:
     try:
         path = os.path.join(os.path.dirname(__file__), "_compat", "moved.toml")
         return str(loader.get_data(path), "utf-8")
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return ""
 
 

@@ -19,7 +19,7 @@ def _stat(pid: int) -> list[str]:
     """Return the fields that follow the process name, or none if the process has exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
 
 

@@ -68,7 +68,7 @@ def info(port: int) -> dict[str, str]:
         with socket.create_connection((HOST, port), INFO_S) as wire, wire.makefile("rb") as reply:
             wire.sendall(b"INFO\r\n")
             text = reply.read(int(reply.readline()[1:])).decode()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
 

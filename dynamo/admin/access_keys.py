@@ -65,7 +65,7 @@ def missing_admission(
 
     try:
         keys = {x["name"]: x["allow"] for x in list_access_keys(connection) if x["publics"]}
-    except (AccessDenied, Unhealthy):
+    except AccessDenied, Unhealthy:
         return None
     missing = [name for name in unknown if name not in keys]
     if not keys or not missing or any([*ANY_NODE] in allow for allow in keys.values()):

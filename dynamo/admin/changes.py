@@ -359,7 +359,7 @@ def fetch_task_plan(
     """Plan to abort or resume a task. None if that is refused, or the contact is too old."""
     try:
         plan = send_change(connection, contact, reports.DRY_RUN, {"task": task, "of": verb})
-    except (AccessDenied, Refused, Unfinished):
+    except AccessDenied, Refused, Unfinished:
         return None  # the change itself reports the error
     if not plan:
         return None

@@ -113,7 +113,7 @@ def fetch_task(
     def poll() -> reports.Task | None:
         try:
             tasks = list_tasks(connection, choose_contact(connection))
-        except (ConnectionError, Unhealthy, Refused):
+        except ConnectionError, Unhealthy, Refused:
             return None
         return next((task for task in tasks if task["task"] == task_id), None)
 

@@ -106,7 +106,7 @@ def check_files(
                 problems.append(f"{path} is missing")
             elif not matches(path, expected):
                 problems.append(f"{path} has a wrong checksum")
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             problems.append(f"{path} is missing")
         except OSError as error:
             why = f"cannot read {path}: {error.strerror}"

@@ -126,7 +126,7 @@ def has_moved(backup: Path, settings: Settings) -> bool:
         return bool((backup / CONFIG_FILE).stat().st_size) and separate_ring.has_moved(
             settings, backup / CONFIG_FILE
         )
-    except (separate_ring.RestoreError, OSError):
+    except separate_ring.RestoreError, OSError:
         return False
 
 

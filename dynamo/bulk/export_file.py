@@ -131,7 +131,7 @@ class ExportFile:
         """Refuse to resume a different export, which would leave an undetectable gap."""
         try:
             saved = json.loads(self._info.read_text("utf-8"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             saved = None
         wanted = self._scope.info()
         whole = self._scope._replace(allows_partial=False).info()

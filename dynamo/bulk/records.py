@@ -145,7 +145,7 @@ def _sibling(payload: bytes) -> bytes:
         text = _wrapped(b"b64", value) if type(value) is bytes else _to_json(value)
         if _payload(_of_json(text)) == payload:
             return text
-    except (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError):
+    except ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError:
         pass
     return _wrapped(b"raw", payload)
 
@@ -157,7 +157,7 @@ def parse_line(line: bytes, bucket: bytes) -> Record:
     """Parse a line, with `bucket` as the default bucket. Raises BadLine."""
     try:
         fields = _of_json(line)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise BadLine("not JSON") from None
     return parse_record(fields, bucket)
 
@@ -242,7 +242,7 @@ def parse_name(name: Any) -> bytes:
         return name
     try:
         return name.encode() if isinstance(name, str) else b64decode(name["b64"], validate=True)
-    except (TypeError, KeyError, ValueError):
+    except TypeError, KeyError, ValueError:
         raise BadLine(_BAD_NAME, "for numeric keys, use --key key --value value") from None
 
 
@@ -296,7 +296,7 @@ def packed(value: object, exported: bool = False) -> bytes:
     """
     try:
         payload = _TAG + _pack(value)
-    except (OverflowError, RecursionError):  # integers beyond 64 bits need an extension type
+    except OverflowError, RecursionError:  # integers beyond 64 bits need an extension type
         return encoded(value)
     # Each level of nesting takes at least one byte.
     if not exported and len(payload) > DEPTH_MAX and _depth(value) > DEPTH_MAX:

@@ -103,7 +103,7 @@ def _dispatch(args: list[str]) -> int:
         return done.exit_code
     except BrokenPipeError:
         raise
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         raise KeyboardInterrupt from None
     except Exception as error:
         if not is_expected(error):

@@ -81,7 +81,7 @@ def collector(type_: Any) -> Callable[[Any], Any] | None:
         inspect_type = _inspect_type
     try:
         info = inspect_type(type_)
-    except (ConfigurationError, NameError):
+    except ConfigurationError, NameError:
         raise
     except Exception:  # the first put or get reports an invalid type
         return None

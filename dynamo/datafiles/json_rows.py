@@ -98,7 +98,7 @@ def _read_siblings(text: str, read: Callable[[int], str], limit: int) -> tuple[s
             break
         try:
             end = _delimit(text, start)[1]
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             break
         if not text.startswith(",", end):
             break
@@ -128,11 +128,11 @@ def is_redis_object(head: str) -> bool:
         in_order = _REDIS_ENTRY.match(head, member.end())  # then it may be longer than `head`
         if not in_order and not dialects.is_redis_entry(_delimit(head, member.end())[0]):
             return False
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     try:
         return all(map(dialects.is_redis_entry, _decode(head).values()))
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return is_truncated(head)
 
 

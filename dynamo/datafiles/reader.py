@@ -139,5 +139,5 @@ def _json_end(text: str) -> int:
     """Return the length of the JSON value with which `text` begins, or 0."""
     try:
         return json.JSONDecoder().raw_decode(text)[1]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return 0

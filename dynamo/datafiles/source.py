@@ -71,7 +71,7 @@ class TextSource:
         self.encoding = detect_encoding(data.head) or encoding or "utf-8"
         try:
             head = data.head.decode(self.encoding, "replace")
-        except (LookupError, UnicodeError):
+        except LookupError, UnicodeError:
             raise DataFileError(
                 f"unknown encoding {self.encoding!r}: use a name such as cp1252 or shift_jis"
             ) from None

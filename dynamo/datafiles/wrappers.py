@@ -68,7 +68,7 @@ def _value_at(head: str, at: int) -> tuple[Any, int]:
     """Return a value and its end, or None and the end of `head` if the value is incomplete."""
     try:
         return _decode(head, at)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None, len(head)
 
 

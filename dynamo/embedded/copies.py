@@ -40,7 +40,7 @@ def is_copy(path: Path) -> bool:
     try:
         noted = json.loads((path / LOCATION_FILE).read_text("utf-8"))
         return noted["path"] != str(path) and not is_same(noted["born"], identity_of(path))
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return False
 
 

@@ -196,7 +196,7 @@ def read_saved(path: Path) -> dict[str, Any] | None:
             return saved
     except FileNotFoundError:
         return None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         pass
     raise ConfigurationError(
         f"{file} is corrupt",

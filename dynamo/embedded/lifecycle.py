@@ -596,7 +596,7 @@ def _leave(
         elif lease.is_last:
             for process in processes.values():
                 process.stop_child()
-    except (NodeFailed, OSError):
+    except NodeFailed, OSError:
         pass  # the lock is held or not accessible; the nodes stop when the last user leaves
     finally:
         for process in processes.values():

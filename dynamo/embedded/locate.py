@@ -61,7 +61,7 @@ def locate(directory: str) -> RunningRing | None:
 def _published_layout(path: Path) -> dict[str, Any] | None:
     try:
         return dict(json.loads((path / "ring.run" / "now").read_bytes()))
-    except (FileNotFoundError, NotADirectoryError, ValueError):
+    except FileNotFoundError, NotADirectoryError, ValueError:
         return None
 
 

@@ -433,7 +433,7 @@ def are_free(ports: list[int]) -> bool:
 def _ephemeral_range() -> tuple[int, int]:
     try:
         low, high = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 49_152, 65_535
     return int(low), int(high)
 

@@ -247,7 +247,7 @@ def members(path: Path) -> dict[str, str]:
     """The client address of each member of the ring at `path`; empty if it is not running."""
     try:
         layout = json.loads((path / "ring.run" / "now").read_text("utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     entries = [NodeEntry(*entry) for entry in layout["places"]]
     return {x.name: f"{HOST}:{x.client_port}" for x in entries if x.name in layout["nodes"]}

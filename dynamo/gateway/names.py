@@ -138,5 +138,5 @@ def _segment(cursor: bytes) -> Segment:
         return msgspec.msgpack.decode(
             from_text(CURSOR_VERSION, cursor.decode(), "cursor"), type=Segment
         )
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         raise invalid("after must be the `next` cursor of a page of buckets") from None

@@ -30,7 +30,7 @@ def describe_run(action: str) -> str:
     """Return a text that identifies this run to other operators."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         user = f"user {os.getuid()}"
     began = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     return f"{action} by {user} on {socket.gethostname()}, process {os.getpid()}, since {began}"

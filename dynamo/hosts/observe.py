@@ -133,7 +133,7 @@ def _observe_node(
 def _restored_run(contents: bytes) -> str | None:
     try:
         return str(json.loads(contents)["run"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 

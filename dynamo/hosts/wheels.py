@@ -99,7 +99,7 @@ def try_wheel(
     report = run(f"{PIP} install --dry-run --report - {source} {wanted}")
     try:
         changes = dependency_changes(report, host.packages)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise HostError(f"pip on {host.address} has printed an unknown report: {report}") from None
     if pins := " ".join(quote(f"{change.package}=={change.new}") for change in changes):
         run(f"{PIP} wheel --no-deps --wheel-dir {TRIAL}/changed {source} {pins}")

@@ -109,7 +109,7 @@ def read_everywhere(calls: CallContext, key: str) -> Flow[Stored | None]:
     """Read every replica in every site. Return None if the result could have missed a write."""
     try:
         return (yield from read(calls, key, "all", all_sites=True, no_hints=True))
-    except (OperationError, ConnectionFailed):
+    except OperationError, ConnectionFailed:
         return None
 
 

@@ -364,7 +364,7 @@ class WebSession:
             try:
                 earlier = (yield from read(self._calls, key, "all", all_sites=True)).record
                 record = replace(record, unverified=record.unverified - {key})
-            except (QuorumUnavailable, QuorumTimeout):
+            except QuorumUnavailable, QuorumTimeout:
                 with suppress(QuorumUnavailable, QuorumTimeout):
                     earlier = (yield from read(self._calls, key)).record
             if earlier.revoked:

@@ -90,7 +90,7 @@ def read_secret(
             f"{path} is not valid JSON at line {error.lineno}, column {error.colno}: undo any "
             "edits, or copy the original file again"
         ) from None
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
     return chosen if all(type(value) is str for value in chosen.values()) else None
 

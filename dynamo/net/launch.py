@@ -46,7 +46,7 @@ def decode_launch(description: str | bytes) -> Launch:
     """Parse an untrusted description. An invalid one gives an unknown launch."""
     try:
         launch = msgspec.json.decode(description[:CHARS_MAX], type=Launch)
-    except (msgspec.MsgspecError, UnicodeError, TypeError):
+    except msgspec.MsgspecError, UnicodeError, TypeError:
         return Launch()
     names = launch.unit, launch.user, launch.hostname, launch.namespace, launch.config, *launch.join
     is_plain = all(

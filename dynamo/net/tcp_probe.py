@@ -47,7 +47,7 @@ def probe_ports(addresses: Mapping[str, str], wait_s: float) -> dict[str, str]:
                 continue
             try:
                 connection, number = begin_connection(resolved)
-            except (OSError, ValueError):  # no IPv6 here, or no descriptor left
+            except OSError, ValueError:  # no IPv6 here, or no descriptor left
                 continue
             opened.enter_context(connection)
             if number in (errno.EINPROGRESS, errno.EWOULDBLOCK):

@@ -130,6 +130,6 @@ def _file_system_id(path: Path) -> str:
         device = path.stat().st_dev
         name = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").resolve(True).name
         return f"entry {next(Path('/sys/fs').glob(f'*/{name}')).stat().st_ino}"
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         number = mount_id(path)
     return f"mount {number}" if number else ""

@@ -67,7 +67,7 @@ def _statx() -> Any:
     """Return the C library's statx, which Python does not expose, or None if it is missing."""
     try:
         function = ctypes.CDLL(None).statx
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
     function.argtypes = [
         ctypes.c_int,

@@ -62,7 +62,7 @@ def _owner(path: Path) -> str:
     # Use a separate file: closing the LOCK file anywhere in a process releases the lock.
     try:
         return f" (process {int((path / 'pid').read_text())})"
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

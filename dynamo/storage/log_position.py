@@ -52,7 +52,7 @@ def expected_position(path: Path) -> int:
     try:
         content = (path / POSITION_FILE).read_bytes()
         _, written, synced = _RECORD.unpack_from(content)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0
     if not content.startswith(_encode(last_run_id(path).encode(), written, synced)):
         return 0

@@ -103,7 +103,7 @@ def may_have_torn_log(path: Path) -> bool:
     """Whether unsynced pages of the log may be missing. Call this before opening the database."""
     try:
         return _may_have_lost_cache(path, *_read_boot_file(path))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return True  # corrupt, or written by a version without this file
 
 
@@ -111,7 +111,7 @@ def last_run_id(path: Path) -> str:
     """The id of the latest run that has begun in a directory, or "" if it is unknown."""
     try:
         return str(_read_boot_file(path)[1].get("run", ""))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

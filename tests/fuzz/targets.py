@@ -152,7 +152,7 @@ def _held() -> list[dvv.Clock]:
 def item(data: bytes) -> bool:
     try:
         return rings.take_item(unpack(data))
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return False  # the frame decoder would have rejected it
 
 
@@ -188,7 +188,7 @@ def token(data: bytes) -> bool:
         try:
             read(text)
             let_in += 1
-        except (ValueError, ConfigurationError):
+        except ValueError, ConfigurationError:
             pass
     return let_in > 1  # any bytes make a valid cursor, so it does not count
 
@@ -292,7 +292,7 @@ def line(data: bytes) -> bool:
                 return False
             group, words = subcommand, rest
         group.make_context("dynamo", words)
-    except (click.ClickException, click.exceptions.Exit, ConfigurationError):
+    except click.ClickException, click.exceptions.Exit, ConfigurationError:
         return False
     return True
 

@@ -26,7 +26,7 @@ def seconds_to_recover(
     async def put(kv, key):
         try:
             await kv.put(key, value, sites=sites)
-        except (dynamo.QuorumTimeout, dynamo.QuorumUnavailable):
+        except dynamo.QuorumTimeout, dynamo.QuorumUnavailable:
             assert sites, "only a put that waits for the other site may fail"
 
     async def load(kv, seconds, puts_per_s=rate, link_mbit=mbit):

@@ -450,7 +450,7 @@ def test_corrupt_key_in_the_index_does_not_hide_any_row(tmp_path, first_letter, 
             try:
                 with closing(open_n1(path)) as store:
                     result = READS[read](store, keys)
-            except (StoreCorrupt, StoreDamaged):
+            except StoreCorrupt, StoreDamaged:
                 continue
             assert keys != [key]
             assert result == {keys[0]: rows[keys[0]]}

@@ -112,7 +112,7 @@ class WorkerPool:
         for link in [link for link in self._pending if link in ready]:
             try:
                 reply: Reply | int = msgpack.decode(link.recv_bytes(), type=Reply | int)
-            except (EOFError, OSError, DecodeError):
+            except EOFError, OSError, DecodeError:
                 reply, self.history.complete = Reply(failure="a worker process exited"), False
             if isinstance(reply, int):
                 self._progress(f"Loading {self.workload.count:,} keys", reply / self.workload.count)

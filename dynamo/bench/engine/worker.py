@@ -96,7 +96,7 @@ class Worker:
     def _receive(self) -> None:
         try:
             command = msgpack.decode(self._parent.recv_bytes(), type=Command)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             os._exit(1)
         self._commands.put_nowait(command)
         self._stopped = command.verb == "stop"
@@ -174,7 +174,7 @@ def main() -> None:
         signal.signal(number, signal.SIG_IGN)
     try:
         worker = Worker(Connection(0))
-    except (EOFError, OSError):
+    except EOFError, OSError:
         return
     try:
         asyncio.run(worker.serve())

@@ -160,7 +160,7 @@ def lock_holder(file: Path, pid_file: Path | None = None) -> int | None:
         return None
     try:
         pid = int((pid_file or file.with_name("pid")).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pid = 0
     visible, holders = set(), set()
     for owner, entry, target in _descriptors():
@@ -181,7 +181,7 @@ def _is_locked(file: Path) -> bool:
     with suppress(OSError), open(file, "rb") as opened:
         try:
             os.lockf(opened.fileno(), os.F_TEST, 0)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return True
     return False
 

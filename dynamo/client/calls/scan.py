@@ -689,7 +689,7 @@ def from_cursor(cursor: str, match: bytes) -> tuple[int, Position]:
         if raw[0] != _VERSION or crc32(raw[_HEAD:]) != int.from_bytes(raw[1:_HEAD], "big"):
             raise ValueError
         partitions, matched, partition, start = _unpack(raw[_HEAD:])
-    except (binascii.Error, ValueError, IndexError, msgspec.MsgspecError):
+    except binascii.Error, ValueError, IndexError, msgspec.MsgspecError:
         raise ConfigurationError(
             f"after={cursor[:20]!r} is not a cursor: pass the .cursor of a scan, or of the error "
             "that stopped it"

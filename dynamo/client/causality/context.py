@@ -77,7 +77,7 @@ def from_text(version: int, token: str, what: str) -> bytes:
         raise ValueError(f"not a {what} token: it contains invalid characters")
     try:
         body = urlsafe_b64decode(token + "=" * (-len(token) % 4))
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise ValueError(f"not a {what} token: not base64") from None
     if len(body) < _HEAD or body[0] != version:
         raise ValueError(f"not a {what} token, or one from a newer release")

@@ -365,7 +365,7 @@ def _zone(name: str) -> tzinfo:
     try:
         if _ZONE.fullmatch(name):
             return ZoneInfo(name)
-    except (LookupError, ValueError, OSError):
+    except LookupError, ValueError, OSError:
         pass
     raise LookupError(
         f"the time zone {name!r:.60} is not known to this machine: install the package tzdata"

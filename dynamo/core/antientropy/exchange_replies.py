@@ -90,7 +90,7 @@ class ExchangeReplies:
             outdated = [[row[0], x] for row in theirs if (x := self._trust.freshness(row[0]))]
             ballots = [sync_status.ballot(row[0]) for row in theirs if len(row) > 2]
             new = [row[0] for row in theirs if len(row) > 2 and row[2]]
-        except (TypeError, ValueError, LookupError):
+        except TypeError, ValueError, LookupError:
             raise Malformed("ROOTS is a list of [arc, root]") from None
         if ballots and (peer := self._peer_progress.peers.get(sender)):
             lacked = [row[0] for row in theirs if len(row) > 2 and row[0] in peer.partition_ids]

@@ -95,7 +95,7 @@ def _type_of(payload: bytes, flags: int) -> int | None:
             kind = msgspec.msgpack.decode(payload)[0]
             return kind if type(kind) is int and kind in crdt.NAMES else None
         return crdt.decode(payload).kind if payload[:1] == crdt.CRDT_TAG else 0
-    except (Malformed, msgspec.DecodeError, RecursionError, TypeError, ValueError, LookupError):
+    except Malformed, msgspec.DecodeError, RecursionError, TypeError, ValueError, LookupError:
         return None
 
 
@@ -166,7 +166,7 @@ def apply_change(known: Known, n: int, body: Body) -> tuple[str, Properties]:
 def _name(text: Any) -> str:
     try:
         name = bytes.fromhex(text)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         name = b""
     if not 1 <= len(name) <= BUCKET_BYTES_MAX:
         raise Refusal(f"a bucket name must have 1 to {BUCKET_BYTES_MAX} bytes and be hex-encoded")

@@ -630,7 +630,7 @@ class ClusterState:
             if held is not None and _encode(item) == _encode(_fields(held)):
                 return held  # the usual case while many partitions are moving
             new = kind.parse(item)
-        except (TypeError, ValueError, LookupError, AttributeError, OverflowError):
+        except TypeError, ValueError, LookupError, AttributeError, OverflowError:
             raise Malformed(f"malformed cluster state item of kind {key[0]}") from None
         if key[0] == "t" and len(_encode(new)) > TASK_BYTES_MAX:
             raise Malformed("task exceeds the size limits")

@@ -661,7 +661,7 @@ def _read(kind: str, item: Any) -> Any:
     """Parse an item. Return None if it is invalid, in which case `cluster_state` rejected it."""
     try:
         return KINDS[kind].parse(tuple(item))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
 
 

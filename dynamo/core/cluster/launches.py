@@ -24,7 +24,7 @@ class Launches:
         self.own = own
         try:
             self._others = _decode(cluster.store.get(META, _KEY) or b"\x80")
-        except (msgspec.MsgspecError, UnicodeError):
+        except msgspec.MsgspecError, UnicodeError:
             self._others = {}
 
     def heard(self, name: str, description: str) -> None:

@@ -86,7 +86,7 @@ class EpochCheck:
             raise Malformed("ownership record for an unknown partition")
         try:
             ownership = parse_ownership(fields)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise Malformed("invalid replicas or phase in ownership record") from None
         if ownership.round - self._table.ownerships[partition].round > JUMP_MAX:
             raise Malformed("the ownership record's round is too far ahead")

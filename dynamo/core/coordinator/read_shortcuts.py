@@ -88,5 +88,5 @@ class ReadShortcuts:
             if self._cluster.properties:
                 request = cast(m.Get, self._dispatch.with_bucket_defaults(request, forwarded=False))
             return self._serving.direct_read(request, client)
-        except (Rejected, Malformed):
+        except Rejected, Malformed:
             return None

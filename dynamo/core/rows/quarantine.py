@@ -35,7 +35,7 @@ def clock_of(storage_key: bytes, record: bytes) -> dvv.Clock:
         pass
     try:
         return dvv.decode(decode_hint(body).obj)
-    except (Malformed, msgspec.DecodeError):
+    except Malformed, msgspec.DecodeError:
         return []
 
 

@@ -384,7 +384,7 @@ def ownership_in(cluster: ClusterState, message: m.WithRegister) -> Ownership:
     partition = _checked_partition(cluster, message.arc)
     try:
         ownership = parse_ownership(message.ownership_fields)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise Malformed("invalid ownership record") from None
     if ownership.round > cluster.table.ownerships[partition].round + JUMP_MAX:
         raise Malformed("the ownership record's round is too far ahead")

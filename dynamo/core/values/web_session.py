@@ -93,5 +93,5 @@ def decode(payload: bytes) -> list[Record]:
         elements = state.store.get((crdt.SET, WRAPPER), ()) if state.kind == crdt.MAP else ()
         packed = [msgspec.msgpack.decode(element[1:], type=bytes) for element in elements]
         return [msgspec.msgpack.decode(record, type=Record) for record in sorted(packed)]
-    except (Malformed, msgspec.DecodeError):
+    except Malformed, msgspec.DecodeError:
         return []

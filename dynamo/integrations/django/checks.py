@@ -48,7 +48,7 @@ def check_session_cache(**options: Any) -> list[checks.CheckMessage]:
     try:
         backend = import_string(config.get("BACKEND", ""))
         bases = import_module(settings.SESSION_ENGINE).SessionStore.__mro__
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return []  # Django reports these itself
     if not issubclass(backend, CheckedCache) or all(
         base.__module__ not in CACHE_ENGINES for base in bases

@@ -123,7 +123,7 @@ def _read_mounts(process: str) -> dict[str, Mount]:
     try:
         table = os.fsdecode((PROC / process / "mountinfo").read_bytes())
         return {mount.id: mount for mount in map(Mount.parse, filter(None, table.split("\n")))}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

@@ -18,5 +18,5 @@ def read(data_dir: Path) -> int | None:
     """Return the recorded time, or None if there is none."""
     try:
         return int((data_dir / FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

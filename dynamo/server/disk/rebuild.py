@@ -44,7 +44,7 @@ class Peers(msgspec.Struct):
 def _read(data_dir: Path) -> Peers:
     try:
         return msgspec.json.decode((data_dir / PEERS_FILE).read_bytes(), type=Peers)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return Peers()
 
 

@@ -142,7 +142,7 @@ class HttpListener:
                 writer.write(response.head(len(body)).encode() + (body if with_body else b""))
                 writer.close()
                 await writer.wait_closed()
-        except (OSError, TimeoutError, EOFError):
+        except OSError, TimeoutError, EOFError:
             transport.abort()  # disconnected or too slow
         finally:
             self._connections.pop(transport, None)
@@ -152,7 +152,7 @@ class HttpListener:
         try:
             head = await reader.readuntil(b"\r\n\r\n")
             method, target, protocol = head.partition(b"\r\n")[0].decode("ascii").split(" ")
-        except (asyncio.LimitOverrunError, ValueError):
+        except asyncio.LimitOverrunError, ValueError:
             return HttpResponse(
                 400, f"expected an HTTP request of at most {REQUEST_BYTES} bytes\n"
             ), True

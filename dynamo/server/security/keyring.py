@@ -132,7 +132,7 @@ def read_key(path: Path) -> tuple[str, KeyPair]:
 def _is_pair(public: str, secret: str) -> bool:
     try:
         return zmq.curve_public(secret.encode()).decode() == public
-    except (ValueError, zmq.ZMQError):
+    except ValueError, zmq.ZMQError:
         return False
 
 
@@ -222,7 +222,7 @@ class RingSecret(NamedTuple):
         try:
             text = SealedBox(PrivateKey(z85.decode(key.secret))).decrypt(bytes.fromhex(str(sealed)))
             secret = msgspec.json.decode(text, type=RingSecret)
-        except (CryptoError, ValueError):
+        except CryptoError, ValueError:
             return None
         return secret if secret.is_valid() else None
 

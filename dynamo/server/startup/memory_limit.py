@@ -33,7 +33,7 @@ def host_bytes() -> int:
     """The host's physical memory, or 0 if it is unknown."""
     try:
         return max(0, os.sysconf("SC_PHYS_PAGES")) * os.sysconf("SC_PAGE_SIZE")
-    except (AttributeError, ValueError, OSError):
+    except AttributeError, ValueError, OSError:
         return 0
 
 

@@ -43,7 +43,7 @@ def _read(settings: Settings, file: Path) -> list[str]:
         return []
     try:
         recorded = msgspec.json.decode(file.read_bytes(), type=SeedsFile)
-    except (OSError, UnicodeError, msgspec.MsgspecError):
+    except OSError, UnicodeError, msgspec.MsgspecError:
         return settings.seeds or [str(settings.peer)]
     if recorded.ring != settings.label:
         return []

@@ -356,7 +356,7 @@ def _cpu_s(pid: int) -> float:
     """Return a process's CPU time or, if the system does not report it, the real time."""
     try:
         return time.clock_gettime((~pid << 3) | 2)  # as clock_getcpuclockid() has it on Linux
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return time.monotonic()
 
 

@@ -324,7 +324,7 @@ class World:
         host.disk.stepping = True
         try:
             host.node = self.census.node(name, host.disk, rng, host.clock(self.now_ms))
-        except (SimulatedCrash, StoreError):
+        except SimulatedCrash, StoreError:
             self.kill(name)
             self.at(self.now_ms + host.down_ms, self.start, name)
             return

@@ -134,7 +134,7 @@ def _block_at(data: Buffer, at: int, before: bytes) -> _Block | None:
     for measure, kind in ((_compressed, _LZ4), (_plain, _PLAIN)):
         try:
             last, count, end = measure(data, at)
-        except (_NoBlock, IndexError, struct.error):
+        except _NoBlock, IndexError, struct.error:
             continue
         if end + _TRAILER <= len(data) and data[end] == kind and last[:-_SEQUENCE] >= before:
             return _Block(last, count, at, end - at)

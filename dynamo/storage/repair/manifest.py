@@ -84,7 +84,7 @@ def lacks_log(path: Path) -> bool:
                 oldest, following = _number(numbers[1]), None
             if numbers[2] and following is None:
                 following = _number(numbers[2])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False  # opening reports it
     logs = [int(file.stem) for file in path.glob("*.log") if file.stem.isdecimal()]
     return any(path.glob("*.sst")) and not any(oldest <= x < (following or 0) for x in logs)

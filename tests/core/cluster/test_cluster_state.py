@@ -314,7 +314,7 @@ def test_item_with_a_flipped_byte_is_rejected_or_still_valid(real, at, flip, aro
     raw[at % len(raw)] ^= flip
     try:
         key, item = msgspec.msgpack.decode(bytes(raw))
-    except (msgspec.DecodeError, UnicodeDecodeError, ValueError, TypeError):
+    except msgspec.DecodeError, UnicodeDecodeError, ValueError, TypeError:
         return
     one, two = cluster(), cluster()
     one.merge_all([*around, (key, item)])
