@@ -23,7 +23,7 @@ from dynamo.admin.health.findings import (
     per_site,
 )
 from dynamo.admin.health.link_checks import is_one_way
-from dynamo.admin.membership import GONE
+from dynamo.admin.membership import GONE, Membership
 from dynamo.admin.node_advice import RESTART, START, STOP
 from dynamo.admin.survey import (
     STARTED_EMPTY,
@@ -129,12 +129,7 @@ def site_availability(inputs: CheckInput) -> Iterator[Finding]:
     gone = f"{describe_unavailable(survey)}; " if away else ""
     full = [name for name in survey.disk_full if name not in away]
     drained = [name for name, reply in survey.replies.items() if reply.get("draining")]
-    removed = [
-        name
-        for name in survey.ring.nodes
-        if name in survey.departed or inputs.membership.transition(name) == "removed"
-    ]
-    if finding := _removed_replicas(survey, removed):
+    if finding := _removed_replicas(survey, inputs.membership):
         yield finding
     elif live < survey.w:
         need = f"{plural(live, 'node is', 'nodes are')} left, but a write needs {survey.w}"
@@ -214,8 +209,13 @@ def _strict_buckets(inputs: CheckInput, gone: str) -> Iterator[Finding]:
             )
 
 
-def _removed_replicas(survey: Survey, removed: list[str]) -> Finding | None:
+def _removed_replicas(survey: Survey, membership: Membership) -> Finding | None:
     """Report the keys that are unreadable until removed nodes have been replaced."""
+    removed = [
+        name
+        for name in survey.ring.nodes
+        if name in survey.departed or membership.transition(name) == "removed"
+    ]
     unread = survey.unreadable_partitions(survey.ring.r, removed) if removed else []
     names = [name for name in removed if any(name in survey.ring.owners[x] for x in unread)]
     if not names:
