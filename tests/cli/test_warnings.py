@@ -12,8 +12,10 @@ import click
 import pytest
 
 import dynamo
+from dynamo.admin.changes import choose_contact
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import wait_until
+from dynamo.cli.change import cluster
 from dynamo.cli.common import shared
 from dynamo.cli.common.exits import OK, REFUSED
 from dynamo.cli.common.repeated_options import repeated_options
@@ -133,6 +135,24 @@ def test_the_removal_of_a_running_site_warns_in_its_result():
         assert wait_until(is_staged, 60, 0.5)
     result = json.loads(outcomes[-1].out)
     assert "The site is cut off but running: n2 responded." in result["warnings"]
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("target", ["n2", "--site us"])
+def test_a_removal_needs_confirmation_if_the_node_goes_down_during_the_command(target, monkeypatch):
+    with dynamo.local(sites={"eu": 1, "us": 1}, n=1, partitions=4) as ring:
+
+        def cut_off_after_the_first_view(connection, contact):
+            assert contact.members["n2"]["state"] == "up"
+            ring.partition(["n1"], ["n2"])
+            assert wait_until(lambda: choose_contact(connection).members_up == 1, 60, 0.1)
+            return contact
+
+        monkeypatch.setattr(cluster, "await_lockouts", cut_off_after_the_first_view)
+        url = ring.url.partition("?")[0].split(",")[0]
+        outcome = run(f"cluster remove {target} --force --json --url {url}")
+    assert outcome.code == REFUSED
+    assert '"code": "needs_confirmation"' in outcome.err
 
 
 def repeated(command: click.Command, *words: str) -> list[str]:

@@ -214,11 +214,11 @@ def remove(
     if bool(node) == bool(site):
         raise click.UsageError("specify either NODE or --site")
     contact = await_lockouts(shell.connection, choose_contact(shell.connection))
-    if not site:
-        _preview(shell, contact, node, force, discard, yes or dry_run)
-    elif not if_needed or site in site_names(shell.connection, contact):
-        _preview_site(shell, contact, site, force, yes or dry_run)
     change = membership_change("remove", node, site=site, force=force, discard=discard)
+    if not site:
+        _preview(shell, contact, change, if_needed, yes or dry_run)
+    elif not if_needed or site in site_names(shell.connection, contact):
+        _preview_site(shell, contact, change, if_needed, yes or dry_run)
     _stage(shell, contact, change, if_needed, dry_run)
 
 
@@ -262,9 +262,9 @@ def replace(
             f"{suggest.command('cluster replace', node, 'NEWCOMER')}"
         )
     contact = await_lockouts(shell.connection, _contact_for_join(shell, [newcomer or by], dry_run))
-    if force or discard:
-        _preview(shell, contact, node, force, discard, yes or dry_run)
     change = membership_change("replace", node, by=newcomer or by, force=force, discard=discard)
+    if force or discard:
+        _preview(shell, contact, change, if_needed, yes or dry_run)
     _stage(shell, contact, change, if_needed, dry_run)
 
 
@@ -379,28 +379,55 @@ def _contact_for_join(shell: Shell, nodes: Sequence[str], dry_run: bool) -> Cont
 
 
 def _preview(
-    shell: Shell, contact: ContactNode, node: str, force: bool, discard: bool, yes: bool
+    shell: Shell, contact: ContactNode, change: reports.StagedChange, if_needed: bool, yes: bool
 ) -> None:
     """Show the effect of removing a node, and ask the user to confirm its name."""
     from dynamo.cli.change.removing import preview
 
+    node = change["node"]
     check_known(contact, node)
-    if contact.members[node]["state"] == "up":
-        return  # the ring rejects this change and suggests an alternative
-    preview(shell, node, force, discard)
+    if _is_still_up(shell, contact, [node], change, if_needed):
+        return
+    preview(shell, node, change.get("force", False), change.get("discard", False))
     confirm(shell, node, yes, f"{node} will be removed permanently when this is committed")
 
 
-def _preview_site(shell: Shell, contact: ContactNode, site: str, force: bool, yes: bool) -> None:
+def _preview_site(
+    shell: Shell, contact: ContactNode, change: reports.StagedChange, if_needed: bool, yes: bool
+) -> None:
     """Show what removing a site may lose, and ask the user to confirm its name."""
     from dynamo.cli.change.removing import preview_site
 
+    site = change["site"]
     check_site(site_names(shell.connection, contact), site)
-    states = [member["state"] for member in contact.members.values() if member.get("site") == site]
-    if not force or "up" in states:
-        return  # the ring rejects this change and suggests an alternative
+    if not change.get("force"):
+        return  # the ring rejects this change
+    nodes = [name for name, member in contact.members.items() if member.get("site") == site]
+    if _is_still_up(shell, contact, nodes, change, if_needed):
+        return
     preview_site(shell, site)
     confirm(shell, site, yes, f"The site {site} will be removed permanently when this is committed")
+
+
+def _is_still_up(
+    shell: Shell,
+    contact: ContactNode,
+    nodes: list[str],
+    change: reports.StagedChange,
+    if_needed: bool,
+) -> bool:
+    """Return whether one of the nodes is up. Raises Refused if the ring rejects the change for it.
+
+    A node may have gone down since the contact was chosen, and its removal must then be confirmed.
+    """
+
+    def is_any_up(view: ContactNode) -> bool:
+        return any(view.members[name]["state"] == "up" for name in nodes if name in view.members)
+
+    if not is_any_up(contact):
+        return False
+    check_change(shell.connection, contact, reports.STAGE, {**change, "if_needed": if_needed})
+    return is_any_up(choose_contact(shell.connection))
 
 
 def _stage(
