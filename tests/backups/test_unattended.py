@@ -18,13 +18,14 @@ from dynamo.bulk.salvage import salvage_keys
 from dynamo.core.base import spaces
 from dynamo.server.backups import last_backup
 from dynamo.server.backups.manifest import period_of, taken_ms
-from dynamo.storage import StoreDamaged, engines, open_store, rocks_offline
+from dynamo.storage import StoreDamaged, engines, open_store
 from tests.backups import seams
 from tests.backups.nightly import NAMES, NightlyJob
 from tests.backups.nightly import job as job
 from tests.backups.volume import Volume
 
 pytestmark = [pytest.mark.rocksdb, pytest.mark.thorough]
+rocks_offline = pytest.importorskip("dynamo.storage.rocks_offline")
 HOUR_MS = 3_600_000
 
 

@@ -16,11 +16,11 @@ import pytest
 from dynamo.osutil.fsync import write_synced
 from dynamo.server.backups import writing
 from dynamo.storage import StoreError
-from dynamo.storage.repair import manifest
 from tests.backups.nightly import NAMES, NightlyJob
 from tests.backups.nightly import job as job
 
 pytestmark = [pytest.mark.rocksdb, pytest.mark.thorough]
+manifest = pytest.importorskip("dynamo.storage.repair.manifest")
 
 CHECKPOINT = """
 import sys

@@ -173,7 +173,6 @@ def interrupted(thread: threading.Thread) -> None:
     raise KeyboardInterrupt
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_forked_client_runs_its_own_lookups(resolver: Resolver) -> None:
     """The parent's lookup in progress has no thread in the child."""
     with SocketFakeRing() as ring:
@@ -300,7 +299,6 @@ def test_a_name_that_waits_for_other_lookups_keeps_its_last_address(resolver, mo
     assert resolver.asked["ring.test"] == 1
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_worker_keeps_the_last_address(resolver):
     resolver.known["ring.test"] = ["127.0.0.1"]
     finished("ring.test:1")

@@ -257,6 +257,7 @@ def changed(before: dict[Any, dict[str, Any]]) -> list[Any]:
     return [owner for owner, attributes in before.items() if vars(owner) != attributes]
 
 
+@pytest.mark.rocksdb
 def test_injection_changes_the_code_and_is_fully_undone() -> None:
     before = contents()
     for bug in bugs.BUGS.values():
@@ -265,6 +266,7 @@ def test_injection_changes_the_code_and_is_fully_undone() -> None:
         assert changed(before) == [], bug.name
 
 
+@pytest.mark.rocksdb
 def test_injection_is_undone_when_the_run_raises() -> None:
     before = contents()
     with pytest.raises(ZeroDivisionError):

@@ -46,7 +46,7 @@ def test_all_reads_wait_for_a_commit_that_changes_more_than_rows():
     ]
 
 
-@pytest.mark.parametrize("engine", ["rocksdb", "sqlite"])
+@pytest.mark.parametrize("engine", [pytest.param("rocksdb", marks=pytest.mark.rocksdb), "sqlite"])
 def test_a_store_lists_the_keys_of_a_batch_that_has_only_rows(engine, tmp_path):
     store = open_store(tmp_path / "n1", "fsync", cluster="ring", node="n1", engine=engine)
     assert store.unsynced_keys() is None
