@@ -391,7 +391,9 @@ def test_a_node_that_the_ring_object_does_not_know_turns_the_cache_off():
             node.kill()
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "started by hand"])
+@pytest.mark.parametrize(
+    "release", [pytest.param("0.4.0", marks=pytest.mark.rocksdb), "started by hand"]
+)
 def test_a_node_without_support_gives_no_hits(tmp_path, monkeypatch, release):
     with one_node(tmp_path / "ring") as (ring, kv, other):
         other["a"] = 1
