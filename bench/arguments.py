@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import fields
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from bench.backups import suite as backups
 from bench.compare import suite as compare
@@ -29,7 +29,6 @@ from bench.soak import ratios
 from bench.soak import suite as soak
 from dynamo.storage import ENGINES
 
-T = TypeVar("T")
 EXITS = "exit codes: 0 success, 1 wrong data, missed goal or regression, 2 usage, 5 invalid result"
 
 
@@ -45,14 +44,14 @@ def number(low: float, high: float) -> Callable[[str], float]:
     return value
 
 
-def listed(item: Callable[[str], T]) -> Callable[[str], tuple[T, ...]]:
+def listed[T](item: Callable[[str], T]) -> Callable[[str], tuple[T, ...]]:
     def comma_separated(text: str) -> tuple[T, ...]:
         return tuple(item(part.strip()) for part in text.rstrip(",").split(","))
 
     return comma_separated
 
 
-def pattern(regex: str, example: str, convert: Callable[..., T]) -> Callable[[str], T]:
+def pattern[T](regex: str, example: str, convert: Callable[..., T]) -> Callable[[str], T]:
     def value(text: str) -> T:
         if not (match := re.fullmatch(regex, text)):
             raise ArgumentTypeError(f"{text!r} is not a value such as {example}")
@@ -366,7 +365,7 @@ def _conflict(options: Namespace) -> str:
     return "--png needs --out" if "png" in given and "out" not in given else ""
 
 
-def config(kind: type[T], options: Namespace, **others: object) -> T:
+def config[T](kind: type[T], options: Namespace, **others: object) -> T:
     """Build a suite's dataclass from the options that were given."""
     values = {field.name: getattr(options, field.name, None) for field in fields(kind)}
     return kind(**{name: value for name, value in values.items() if value is not None} | others)

@@ -21,7 +21,7 @@ import dynamo
 from bench.common import bulk
 from bench.common.monitor import status
 from bench.compare import stats
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 Seconds = dict[str, float]  # by task
 TASKS = ("scan", "delete_all", "export", "refill", "import")
@@ -36,13 +36,13 @@ def _timed(task: Callable[[], object], expected: object) -> float:
     return time.perf_counter() - began
 
 
-def _command(ring: Ring, *arguments: str) -> dict[str, int]:
+def _command(ring: LocalRing, *arguments: str) -> dict[str, int]:
     command = [sys.executable, "-m", "dynamo", *arguments, "--url", ring.url, "--json"]
     result: dict[str, int] = json.loads(subprocess.check_output(command))
     return result
 
 
-def _refill(ring: Ring, name: str) -> int:
+def _refill(ring: LocalRing, name: str) -> int:
     """Start a node, wait until it is synced, and return its number of keys."""
     bulk.launch(ring, name)
     ring._processes[name].await_serving()

@@ -14,7 +14,7 @@ from dynamo.core.base.store import Store
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 from dynamo.server.config import load
 from dynamo.storage import open_store
 
@@ -26,7 +26,7 @@ def key_of(number: int) -> str:
     return f"key{number:08d}"
 
 
-def fill(ring: Ring, keys: int, size: int, progress: Progress) -> None:
+def fill(ring: LocalRing, keys: int, size: int, progress: Progress) -> None:
     """Stop the ring, and give all replicas the rows that puts would have created."""
     owners, payload = owners_of(ring), bytes([RAW]) + b"v" * size
     with _stores(ring) as stores:
@@ -43,7 +43,7 @@ def fill(ring: Ring, keys: int, size: int, progress: Progress) -> None:
 
 
 @contextmanager
-def _stores(ring: Ring) -> Iterator[dict[str, Store]]:
+def _stores(ring: LocalRing) -> Iterator[dict[str, Store]]:
     """Open the stores of the stopped nodes, and discard their saved Merkle trees."""
     with ExitStack() as stack:
         stores = {}
@@ -58,12 +58,12 @@ def _stores(ring: Ring) -> Iterator[dict[str, Store]]:
         yield stores
 
 
-def launch(ring: Ring, name: str) -> None:
+def launch(ring: LocalRing, name: str) -> None:
     """Start a node without waiting, because `ring.start` loads the nodes with status polls."""
     ring._processes[name].launch(ring._config_of(name))
 
 
-def start_all(ring: Ring) -> None:
+def start_all(ring: LocalRing) -> None:
     for name in ring.nodes:
         launch(ring, name)
     for name in ring.nodes:
@@ -71,13 +71,13 @@ def start_all(ring: Ring) -> None:
     ring._await_ready(ring.nodes)
 
 
-def is_rebuilding(ring: Ring) -> bool:
+def is_rebuilding(ring: LocalRing) -> bool:
     """Return whether any node is still rebuilding its Merkle trees."""
     replies = status(ring, "roots").values()
     return len(replies) < len(ring.nodes) or any(reply["unknown"] for reply in replies)
 
 
-def await_trees(ring: Ring) -> None:
+def await_trees(ring: LocalRing) -> None:
     deadline = time.monotonic() + REBUILD_S
     while is_rebuilding(ring):
         if time.monotonic() > deadline:

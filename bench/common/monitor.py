@@ -14,7 +14,7 @@ from dynamo.admin.transport import AdminTransport
 from dynamo.bench.results.summary import Json
 from dynamo.client.calls.converged import latest_owners
 from dynamo.core.cluster import planner
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 from dynamo.net.addresses import Address
 
 EVERY_S, QUERY_TIMEOUT_S = 0.5, 2.0
@@ -24,24 +24,24 @@ COUNTERS = (
 )
 
 
-def addresses_of(ring: Ring) -> dict[str, Address]:
+def addresses_of(ring: LocalRing) -> dict[str, Address]:
     return {name: ring._process(name).client for name in ring.nodes}
 
 
-def pids_of(ring: Ring) -> list[int]:
+def pids_of(ring: LocalRing) -> list[int]:
     return [ring._process(name).pid for name in ring.nodes]
 
 
-def status(ring: Ring, what: str = "status") -> dict[str, Json]:
+def status(ring: LocalRing, what: str = "status") -> dict[str, Json]:
     return AdminTransport().status(addresses_of(ring), what, QUERY_TIMEOUT_S)
 
 
-def owners_of(ring: Ring) -> list[tuple[str, ...]]:
+def owners_of(ring: LocalRing) -> list[tuple[str, ...]]:
     return latest_owners(list(AdminTransport().ring(addresses_of(ring), 5.0).values()))
 
 
 @contextmanager
-def monitoring(ring: Ring, start: float, ask_s: float = 0.4) -> Iterator[Json]:
+def monitoring(ring: LocalRing, start: float, ask_s: float = 0.4) -> Iterator[Json]:
     """Collect `samples`, and finally the increase of `counters`, which a restart understates."""
     metrics: Json = {"every_s": EVERY_S, "samples": []}
     nodes, pids, admin, stop = (
@@ -79,7 +79,7 @@ def monitoring(ring: Ring, start: float, ask_s: float = 0.4) -> Iterator[Json]:
     metrics["counters"] = {name: sum(increase[node, name] for node in nodes) for name in COUNTERS}
 
 
-def balance(ring: Ring) -> Json:
+def balance(ring: LocalRing) -> Json:
     """Return the replicas per node, and how many the planner would move for one more node."""
     owners = owners_of(ring)
     counts = Counter(chain(*owners))

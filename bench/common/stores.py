@@ -13,7 +13,7 @@ from bench.common.deployed import deployed
 from bench.common.monitor import pids_of
 from dynamo.bench.engine.drivers import DynamoDriver, Spec
 from dynamo.bench.results.summary import Json
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 STORES = {
     "dynamo": "bench.common.stores:Dynamo",
@@ -41,7 +41,7 @@ class RunningStore:
     guarantee: str  # what an acknowledged write guarantees
     any_replica: Spec = field(default_factory=dict)  # driver options for possibly stale reads
     pids: list[int] = field(default_factory=list)
-    ring: Ring | None = None
+    ring: LocalRing | None = None
     leader: int = 0  # its index in `pids`
 
 

@@ -21,7 +21,7 @@ import zmq
 
 from bench.common.monitor import addresses_of
 from bench.faults.flood import NICE, FloodPlan, spawn
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 IDLE = 1_000
 PAUSED_S, RUNNING_S = 0.02, 0.03
@@ -32,7 +32,7 @@ CLIENT_RATE, CLIENT_S = 2_000.0, 3.0  # before the client is paused
 class Nuisances:
     """Disturbs a ring during a block. `counts` records how much."""
 
-    def __init__(self, ring: Ring) -> None:
+    def __init__(self, ring: LocalRing) -> None:
         self._addresses = [(a.host, a.port) for a in addresses_of(ring).values()]
         self._slow = ring._process(ring.nodes[-1]).pid
         self._stop = threading.Event()

@@ -21,7 +21,7 @@ from dynamo.bench.results.document import document
 from dynamo.bench.results.hdr import Latencies
 from dynamo.bench.results.report import Report, Table, Verdict, compose, digits, others_busy, share
 from dynamo.bench.results.summary import Json
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 FAILED_MAX = 0.001  # of the operations while a node is down
 LATE_MAX = 0.1  # how far an operation may overrun its timeout
@@ -55,7 +55,7 @@ def run(config: Config, progress: Progress) -> Json:
     return result | {"good": all(good for good, _ in verdicts(result))}
 
 
-async def _scenario(ring: Ring, config: Config, progress: Progress) -> Json:
+async def _scenario(ring: LocalRing, config: Config, progress: Progress) -> Json:
     async def converged(since: float) -> float:
         await kv.wait_converged(GIVE_UP_S)
         return round(time.monotonic() - since, 2)

@@ -23,7 +23,7 @@ from dynamo.bench.results.document import document
 from dynamo.bench.results.hdr import Latencies
 from dynamo.bench.results.report import Report, Table, Verdict, compose, others_busy
 from dynamo.bench.results.summary import Json
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 LEAD_S = 1.0  # for the processes to connect
 GRACE_S = 60.0
@@ -53,7 +53,11 @@ class Config:
 
 
 def offer(
-    ring: Ring, config: Config, began: float, steps: list[Step], during: Callable[[], object] = dict
+    ring: LocalRing,
+    config: Config,
+    began: float,
+    steps: list[Step],
+    during: Callable[[], object] = dict,
 ) -> list[Json]:
     """Offer the load steps from `began`, call `during`, and return each process's log."""
     seeds = [str(address) for address in addresses_of(ring).values()]

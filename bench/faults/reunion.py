@@ -26,7 +26,7 @@ from dynamo.bench.results.summary import Json
 from dynamo.bench.target import PRODUCTION
 from dynamo.client.calls.converged import ConvergenceProgress
 from dynamo.core.base.config import Config as NodeConfig
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 POLL_S = 5.0  # status requests are expensive: polling twice a second triples p99
 TIMEOUT_S, PROBE_S = 5.0, 4.0
@@ -67,7 +67,7 @@ def run(config: Config, progress: Progress) -> Json:
     )
 
 
-async def _scenario(ring: Ring, config: Config, progress: Progress) -> Json:
+async def _scenario(ring: LocalRing, config: Config, progress: Progress) -> Json:
     victim, points = ring.nodes[-1], []
     changed = random.Random(2).sample(range(config.keys), max(1, int(config.keys * config.changed)))
     async with ring.async_client(timeout=TIMEOUT_S, merge=max) as kv:
@@ -128,14 +128,14 @@ async def _half_cpu_rate(traffic: Traffic, capacity: float) -> float:
     return rate * 0.5 / max(0.05, used.machine / used.wall / (os.cpu_count() or 1))
 
 
-def _exchanged(ring: Ring, before: dict[str, int]) -> dict[str, int]:
+def _exchanged(ring: LocalRing, before: dict[str, int]) -> dict[str, int]:
     """Return the increase of the anti-entropy counters of all nodes."""
     replies = status(ring, "repair").values()
     names = ("bytes", "compare_bytes", "pulled", "pushed", "leaves")
     return {name: sum(a.get(name, 0) for a in replies) - before.get(name, 0) for name in names}
 
 
-def _idle(ring: Ring, seconds: float) -> dict[str, float]:
+def _idle(ring: LocalRing, seconds: float) -> dict[str, float]:
     """Return the busiest idle node's share of a core, and the age of the oldest comparison."""
     time.sleep(2.0 + NodeConfig().id_memory_ms / 1000)  # expiring the load's put ids takes CPU
     before = {pid: cpu_seconds(pid) for pid in pids_of(ring)}

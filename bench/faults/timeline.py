@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import dynamo
 from dynamo.bench.results.summary import Json
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 PRESETS = ("kill", "partition", "slow", "rolling")
 VERBS = ("kill", "stop", "start", "pause", "resume", "burst", "partition", "heal")
@@ -91,7 +91,7 @@ def _custom(text: str) -> list[Step]:
 class Timeline:
     """Runs the steps in a thread during a block, and records them in `result`."""
 
-    def __init__(self, ring: Ring, steps: list[Step], start: float, result: Json) -> None:
+    def __init__(self, ring: LocalRing, steps: list[Step], start: float, result: Json) -> None:
         self._ring, self._steps, self._start, self._result = ring, steps, start, result
         self.marks: list[Json] = []
         result.update(marks=self.marks, converged_s=None, fault_trouble="")

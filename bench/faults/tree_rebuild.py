@@ -14,13 +14,13 @@ from bench.faults.traffic import Traffic
 from dynamo.admin.transport import AdminTransport
 from dynamo.core.admin.repair import RATE_MIN
 from dynamo.core.base.config import Config
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 ROUNDS, SETTLE_S, SAMPLE_S = 10, 0.2, 1.0
 RATES = {"growing": Config().exchange_bytes_per_s, "crawling": RATE_MIN}  # by result field
 
 
-async def measure(ring: Ring, traffic: Traffic) -> dict[str, int]:
+async def measure(ring: LocalRing, traffic: Traffic) -> dict[str, int]:
     """Return ops/s at both rates, or nothing if the rebuild finishes too soon to measure."""
     await traffic.capacity(SAMPLE_S)
     done = dict.fromkeys(RATES, 0.0)
@@ -37,7 +37,7 @@ async def measure(ring: Ring, traffic: Traffic) -> dict[str, int]:
     return {name: round(rate) for name, rate in done.items()}
 
 
-def _set_rate(ring: Ring, rate: int) -> None:
+def _set_rate(ring: LocalRing, rate: int) -> None:
     for name, address in addresses_of(ring).items():
         done = AdminTransport().change(
             address, "repair", {"do": "rate", "bytes_per_s": rate}, QUERY_TIMEOUT_S

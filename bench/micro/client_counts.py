@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 from uuid import uuid4
 
@@ -56,8 +56,6 @@ VALUE = b"v" * 100
 _TAG = b"scripted"
 _PAYLOAD = Coder().encode("", VALUE)
 _STAMP_MS = 1_800_000_000_000
-
-Nodes = TypeVar("Nodes", bound="ScriptedNodes")
 
 
 class ScriptedNodes:
@@ -121,7 +119,7 @@ def _response(node: str, request: m.Request) -> m.Message:
 
 
 @contextmanager
-def connecting_to(nodes: Nodes) -> Iterator[Nodes]:
+def connecting_to[Nodes: ScriptedNodes](nodes: Nodes) -> Iterator[Nodes]:
     """Connect new clients to these nodes, and make the blocking driver's waits serve them."""
     with closing(nodes), ExitStack() as stack:
 

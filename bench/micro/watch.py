@@ -19,7 +19,7 @@ from statistics import median, quantiles
 from typing import Any
 
 import dynamo
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 GROUP_KEYS = 10_000
 IDLE_GROUP_KEYS = 20
@@ -45,7 +45,7 @@ async def arrival(watch: dynamo.AsyncWatch[Any], value: object) -> float:
     return time.perf_counter()
 
 
-async def latency(ring: Ring, rounds: int, grouped: bool) -> None:
+async def latency(ring: LocalRing, rounds: int, grouped: bool) -> None:
     async with ring.async_client(timeout=10) as one, ring.async_client(timeout=10) as other:
         writer = one.group("g") if grouped else one
         watch = other.group("g").watch() if grouped else other.watch("k")
@@ -74,7 +74,7 @@ async def latency(ring: Ring, rounds: int, grouped: bool) -> None:
 
 
 @asynccontextmanager
-async def watchers(ring: Ring, count: int, clients: int) -> AsyncIterator[None]:
+async def watchers(ring: LocalRing, count: int, clients: int) -> AsyncIterator[None]:
     """Keep `count` watchers waiting, each on its own key or, for every second one, group."""
     async with AsyncExitStack() as stack:
         connect = partial(ring.async_client, timeout=10)
@@ -95,7 +95,7 @@ async def watchers(ring: Ring, count: int, clients: int) -> AsyncIterator[None]:
         await asyncio.wait_for(asyncio.gather(*tasks), 30)  # all of them were still watching
 
 
-async def idle(ring: Ring, count: int, clients: int, seconds: float) -> None:
+async def idle(ring: LocalRing, count: int, clients: int, seconds: float) -> None:
     async def load(seconds: float) -> float:
         before = cpu_s(children())
         await asyncio.sleep(seconds)
@@ -110,7 +110,7 @@ async def idle(ring: Ring, count: int, clients: int, seconds: float) -> None:
         )
 
 
-async def puts(ring: Ring, rounds: int) -> None:
+async def puts(ring: LocalRing, rounds: int) -> None:
     async def cost_us(kv: dynamo.AsyncClient, pids: set[str]) -> float:
         before = cpu_s(pids)
         items = {f"k{i}": i for i in range(PUT_KEYS)}

@@ -28,7 +28,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 TIMEOUT_MS = 10_000
 WARM_UP_S = 2.0  # nodes and clients take this long to learn which nodes are busy
@@ -110,7 +110,7 @@ class ClosedLoop:
 class RingLoad:
     """Loads `keys` into a ring. Gets are uniform over those, and puts add new keys."""
 
-    def __init__(self, ring: Ring, in_flight: int, keys: int, size: int) -> None:
+    def __init__(self, ring: LocalRing, in_flight: int, keys: int, size: int) -> None:
         self._nodes, self._pids = addresses_of(ring), pids_of(ring)
         seeds = [str(address) for address in self._nodes.values()]
         loader = ClosedLoop(seeds, LOADING_IN_FLIGHT, size)

@@ -23,7 +23,7 @@ from dynamo.bench.results.report import Report, Table, compose, digits, others_b
 from dynamo.bench.results.summary import Json
 from dynamo.bench.target import PRODUCTION
 from dynamo.bench.workloads.values import CorruptValue
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 from dynamo.storage.engines import engine_of
 
 
@@ -73,7 +73,7 @@ def _measure(config: Config, nodes: int, keys: int, engine: str, progress: Progr
     return measured
 
 
-async def _throughput(ring: Ring, config: Config, keys: int) -> Json:
+async def _throughput(ring: LocalRing, config: Config, keys: int) -> Json:
     rng, new, value = random.Random(1), count(keys), b"v" * config.size
     loop = quick.Config(in_flight=config.in_flight, seconds=config.seconds)
 

@@ -14,13 +14,13 @@ import dynamo
 from bench.sites.link import HOST, Link
 from dynamo.embedded.layout import NodeEntry
 from dynamo.embedded.processes import NodeProcess
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 FIRST, SECOND = "eu", "us"
 PRELOAD = Path(__file__).resolve().parent / "preload"
 
 
-class DistantSites(Ring):
+class DistantSites(LocalRing):
     """Starts as the site FIRST. Nodes from `add_node(site=SECOND)` are behind `link`."""
 
     def __init__(self, link: Link, nodes: int, durability: str, options: dict[str, Any]) -> None:

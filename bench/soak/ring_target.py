@@ -18,7 +18,7 @@ from dynamo.admin.transport import AdminTransport
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results.summary import Json
 from dynamo.bench.target import PRODUCTION
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 from dynamo.storage.engines import engine_of
 
 CONVERGE_S = 60.0
@@ -69,7 +69,7 @@ class RingClient:
 
 
 class RingTarget:
-    def __init__(self, ring: Ring, about: str) -> None:
+    def __init__(self, ring: LocalRing, about: str) -> None:
         self._ring, self._victim = ring, ring.nodes[-1]
         self._serving = addresses_of(ring)  # a query of the killed node would wait for its timeout
         self.about, self.nodes, self.url = about, ring.nodes, ring.url

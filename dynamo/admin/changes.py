@@ -161,12 +161,12 @@ def await_lockouts(connection: AdminConnection, contact: ContactNode) -> Contact
     return contact
 
 
-def send_change(
+def send_change[Reply](
     connection: AdminConnection,
     contact: ContactNode,
-    verb: reports.Query[reports.Reply],
+    verb: reports.Query[Reply],
     body: Mapping[str, Any],
-) -> reports.Reply:
+) -> Reply:
     """Request a change and return the reply. Raises Refused with the node's error message.
 
     A node that is not ready is asked again, for up to DISCOVERY_S.
@@ -196,7 +196,7 @@ def send_change(
             then=suggest.from_node(str(reply.get("try", ""))),
             code=reply.get("code", "refused"),
         )
-    return cast(reports.Reply, reply)
+    return cast(Reply, reply)
 
 
 def check_change(

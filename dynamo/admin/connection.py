@@ -334,9 +334,9 @@ class AdminConnection:
         rings = self.transport.ring(nodes, self.first_timeout).values()
         return {name for ring in rings for name in ring.down if name in nodes}
 
-    def query(
-        self, what: reports.Query[reports.Reply], nodes: Mapping[str, Address] | None = None
-    ) -> dict[str, reports.Reply]:
+    def query[Reply](
+        self, what: reports.Query[Reply], nodes: Mapping[str, Address] | None = None
+    ) -> dict[str, Reply]:
         """Send a status query to all members, and return the responses that arrive in time.
 
         Nodes that are reported down get a short timeout. Pass `nodes` if the members are known.

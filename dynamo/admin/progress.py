@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 
 class ProgressReport(NamedTuple):
@@ -38,7 +36,7 @@ def start_step(progress: ProgressCallback, step: str, total: int | None = None) 
     return advance
 
 
-def wait_until(poll: Callable[[], T], timeout: float | None, interval: float) -> T:
+def wait_until[T](poll: Callable[[], T], timeout: float | None, interval: float) -> T:
     """Call `poll` until its result is true or `timeout` seconds have passed; return that result.
 
     `poll` is called at least once. A `timeout` of None means no limit.

@@ -106,13 +106,13 @@ class AdminTransport:
         return b"" if self.pin is None else self.pin.tag
 
     @overload
-    def status(
+    def status[Reply](
         self,
         nodes: Mapping[str, Address],
-        what: reports.Query[reports.Reply],
+        what: reports.Query[Reply],
         timeout: float,
         enough: int = 0,
-    ) -> dict[str, reports.Reply]: ...
+    ) -> dict[str, Reply]: ...
 
     @overload
     def status(
@@ -129,19 +129,19 @@ class AdminTransport:
         request = m.Status(req=REQ, timeout_ms=_ms(timeout), what=str(what))
         return self._json(self.request(nodes, request, timeout, enough))
 
-    def status_each(
+    def status_each[Reply](
         self,
         nodes: Mapping[str, Address],
-        queries: Mapping[str, reports.Query[reports.Reply]],
+        queries: Mapping[str, reports.Query[Reply]],
         timeout: float,
-    ) -> dict[str, reports.Reply]:
+    ) -> dict[str, Reply]:
         """Like `status`, with a different query for each node named in `queries`."""
         messages = {
             name: m.Status(req=REQ, timeout_ms=_ms(timeout), what=str(what))
             for name, what in queries.items()
         }
         replies = self.request_each({name: nodes[name] for name in queries}, messages, timeout)
-        return cast("dict[str, reports.Reply]", self._json(replies))
+        return cast("dict[str, Reply]", self._json(replies))
 
     def faults(
         self, blocked: Mapping[str, list[str]], nodes: Mapping[str, Address], timeout: float

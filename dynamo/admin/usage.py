@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from heapq import nlargest
-from typing import Literal, TypeVar
+from typing import Literal
 
 from dynamo.admin.connection import AdminConnection, Topology
 from dynamo.admin.errors import Unhealthy
@@ -18,7 +18,6 @@ from dynamo.core.admin.usage import CURSORS_MAX
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import partition_range
 
-Page = TypeVar("Page", bound=reports.PartitionPage)
 KeyOrder = Literal["bytes", "siblings", "conflicts"]
 
 STEP = "Reading partitions"
@@ -85,7 +84,7 @@ def _preferred_nodes(ring: Topology, name: str) -> set[str]:
     return {*sites[0].nodes} if sites else set()
 
 
-def _pages(
+def _pages[Page: reports.PartitionPage](
     connection: AdminConnection, query: reports.Query[Page], progress: ProgressCallback
 ) -> Iterator[Page]:
     """Page through every partition once, on all nodes in parallel, failing over as needed."""

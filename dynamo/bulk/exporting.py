@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.consequences import Risk
@@ -31,8 +31,6 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import full_key
 from dynamo.core.values.context import peek
-
-T = TypeVar("T")
 
 CALL_S, CALL_TRIES = 5.0, 6
 STALL_S = 30.0  # how long to retry while too few replicas respond
@@ -200,7 +198,7 @@ def export_keys(
         advance(len(rows))
 
 
-def _retry(read: Callable[[], T], on_stall: Callable[[DynamoError], None]) -> T:
+def _retry[T](read: Callable[[], T], on_stall: Callable[[DynamoError], None]) -> T:
     """Call `read`, retrying temporary errors for up to `STALL_S`."""
     give_up_s = time.monotonic() + STALL_S
     waiting = False

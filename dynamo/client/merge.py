@@ -25,13 +25,12 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 
 from dynamo.client.unknown_fields import UnknownFields
 
-T = TypeVar("T")
 Merge = Callable[[list[Any]], Any]
 
 
@@ -64,7 +63,7 @@ class _Newest:
 
     discards_siblings = True
 
-    def __call__(self, siblings: Sequence[T]) -> T:
+    def __call__[T](self, siblings: Sequence[T]) -> T:
         return siblings[0]
 
     def __repr__(self) -> str:

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, Self
 from dynamo.admin.progress import wait_until
 from dynamo.client.api.blocking import Client
 from dynamo.demo.records import City
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 THREADS = 4  # of either kind
 KEYS = 4_000  # fewer than a client remembers (client.memory), and a multiple of THREADS
@@ -122,7 +122,7 @@ class TrafficLog:
 class Traffic:
     """The background load. A context manager that starts paused and joins its threads on exit."""
 
-    def __init__(self, ring: Ring, cities: Mapping[str, City]) -> None:
+    def __init__(self, ring: LocalRing, cities: Mapping[str, City]) -> None:
         self.writes, self.reads = Meter(), Meter()
         self.write_log = TrafficLog()
         self.error = ""  # the latest failure, in words

@@ -10,11 +10,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import dynamo
-
-T = TypeVar("T")
 
 
 class Cache:
@@ -25,7 +23,7 @@ class Cache:
         self._cached = cached.with_options(r=1, w=1, timeout=0.5, write_back=False)
         self._ttl = ttl
 
-    def get(self, key: str, make: Callable[[], T]) -> T:
+    def get[T](self, key: str, make: Callable[[], T]) -> T:
         """Return the cached value. On a miss, call `make` and cache its result."""
         try:
             cached = self._cached.get(key)

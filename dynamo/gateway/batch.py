@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -25,7 +25,6 @@ from dynamo.gateway.pacing import Pacer
 from dynamo.gateway.schemas import Outcome
 from dynamo.web.responses import HttpError, json_response
 
-T = TypeVar("T")
 Step = Write | SortKey  # a key alone is a get
 
 IN_FLIGHT = 64
@@ -94,7 +93,7 @@ def _step(key: SortKey, operation: schemas.Operation) -> Step:
     return key
 
 
-def _given(field: T | UnsetType) -> T | None:
+def _given[T](field: T | UnsetType) -> T | None:
     return None if field is UNSET else field
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, TypeVar
+from typing import Any
 
 from starlette.types import Receive
 
@@ -16,8 +16,6 @@ from dynamo.gateway.limits import Budget
 from dynamo.gateway.metrics import WorkerMetrics
 from dynamo.gateway.rights import RightsCache
 from dynamo.web.responses import HttpError
-
-T = TypeVar("T")
 
 
 class WorkerState:
@@ -98,7 +96,7 @@ class Call:
         self.worker.buffered.take(size)
         self.buffered += size
 
-    async def json(self, kind: type[T], items_max: int | None = None, outline: Any = None) -> T:
+    async def json[T](self, kind: type[T], items_max: int | None = None, outline: Any = None) -> T:
         """Read the JSON body of a POST. Headers that only PUT and DELETE obey are rejected.
 
         `items_max` applies before decoding, whereas a schema's `max_length` applies after it. A

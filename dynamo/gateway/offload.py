@@ -9,9 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sized
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
-
-T = TypeVar("T")
 
 INLINE_BYTES_MAX = 16 << 10
 # For `sys.setswitchinterval`. The loop waits this long for the lock after each system call.
@@ -20,7 +17,7 @@ SWITCH_INTERVAL_S = 0.0005
 _thread = ThreadPoolExecutor(1, "dynamo-gateway")
 
 
-async def convert(inputs: Iterable[Sized], function: Callable[[], T]) -> T:
+async def convert[T](inputs: Iterable[Sized], function: Callable[[], T]) -> T:
     """Return the result of a function whose cost depends on the size of `inputs`."""
     if sum(map(len, inputs)) <= INLINE_BYTES_MAX:
         return function()

@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from dynamo.client.api.aio import AsyncBucket
 from dynamo.client.calls.backlog import wait_for_backlog
 from dynamo.client.calls.pacing import TIMEOUTS, ByteWindow
 from dynamo.client.errors import DynamoError, QuorumUnavailable
 from dynamo.client.protocol.resends import RETRY_SHARE
-
-T = TypeVar("T")
 
 
 class Pacer:
@@ -38,7 +35,7 @@ class Pacer:
         """Report the size of the values that an action has read."""
         self._received += size
 
-    async def run(self, action: Callable[[], Awaitable[T]], size: int) -> T:
+    async def run[T](self, action: Callable[[], Awaitable[T]], size: int) -> T:
         """Run an action that sends `size` bytes. Repeat it if only a read has timed out."""
         timeout: DynamoError | None = None
         while True:

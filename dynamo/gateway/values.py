@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -19,8 +19,6 @@ from dynamo.client.encoding import codec
 from dynamo.client.formatting import key_json, value_json
 from dynamo.gateway import fields, json_text, limits, messagepack, schemas
 from dynamo.web.responses import HttpError
-
-T = TypeVar("T")
 
 JSON, TEXT, BYTES = "application/json", "text/plain", "application/octet-stream"
 STORED = "application/vnd.dynamo.stored"
@@ -33,7 +31,7 @@ CODER = codec.Coder()  # decodes the built-in codecs, but never pickle
 # --- requests -------------------------------------------------------------------------------------
 
 
-def parse_json(data: bytes, kind: type[T] | Any = Any) -> T:
+def parse_json[T](data: bytes, kind: type[T] | Any = Any) -> T:
     """Decode and validate a request's JSON."""
     try:
         value: T = msgspec.json.decode(data, type=kind)

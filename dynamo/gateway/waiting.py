@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from starlette.responses import Response
 
@@ -25,11 +25,10 @@ class State(Protocol):
     def conflict(self) -> bool: ...
 
 
-S = TypeVar("S", bound=State)
 Changed = Callable[[State], bool]
 
 
-async def conditional_get(
+async def conditional_get[S: State](
     call: Call,
     read: Callable[[], Awaitable[S]],
     watch: Callable[[S, Changed], Coroutine[Any, Any, S]],
@@ -65,7 +64,7 @@ async def conditional_get(
     return response
 
 
-async def _wait(
+async def _wait[S: State](
     call: Call, watch: Callable[[], Coroutine[Any, Any, S]], read: Callable[[], Awaitable[S]]
 ) -> S | None:
     """Return the new or final state, or None if the caller left or the gateway is stopping."""

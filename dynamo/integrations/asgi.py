@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any, Literal, Self, TypeVar, overload
+from typing import Any, Literal, Self, overload
 
 from dynamo.client.api.aio import AsyncBucket
 from dynamo.client.calls.batch import Flow
@@ -16,7 +16,6 @@ from dynamo.integrations.connections import Location, Store, bucket_name, web_vi
 from dynamo.integrations.sessions import BUCKET, Cookie, SessionDict, WebSession
 from dynamo.integrations.threads import in_thread
 
-R = TypeVar("R")
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -181,7 +180,7 @@ class SessionMiddleware:
             _vary_on_cookie(headers)
 
 
-async def _run(bucket: View[Any], flow: Flow[R]) -> R:
+async def _run[R](bucket: View[Any], flow: Flow[R]) -> R:
     if isinstance(bucket, AsyncBucket):
         return await bucket._driver.run(flow)
     result: R = await in_thread(bucket._driver.run, flow)

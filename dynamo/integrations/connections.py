@@ -11,7 +11,7 @@ import os
 import re
 import threading
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit, urlunsplit
 from weakref import WeakValueDictionary
 
@@ -34,9 +34,8 @@ from dynamo.client.origin import ForkCounter, after_atexit, reset_on_fork
 from dynamo.client.protocol.outage import FailFastDriver
 
 if TYPE_CHECKING:
-    from dynamo.embedded.ring import Ring
+    from dynamo.embedded.ring import LocalRing
 
-V = TypeVar("V", bound=View[Any])
 # A bucket, a URL or a directory. None selects DYNAMO_URL.
 Store = Bucket[Any] | str | os.PathLike[str] | None
 ClientOptions = Mapping[str, Any]  # keywords of `connect`
@@ -51,7 +50,9 @@ URL_SEPARATOR = re.compile(r"\s*[;,]\s*(?=dynamo://)")
 _lock = reset_on_fork(threading.RLock())
 _clients: dict[_Key, Client] = {}
 _async_clients: dict[_Key, dict[asyncio.AbstractEventLoop, AsyncClient]] = {}
-_rings: WeakValueDictionary[tuple[int, str], Ring] = WeakValueDictionary()  # kept by their clients
+_rings: WeakValueDictionary[tuple[int, str], LocalRing] = (
+    WeakValueDictionary()
+)  # kept by their clients
 
 
 class Location:
@@ -136,7 +137,7 @@ class Location:
         )
 
 
-def web_view(client: V, bucket: str, options: ClientOptions) -> V:
+def web_view[V: View[Any]](client: V, bucket: str, options: ClientOptions) -> V:
     """Return a view of a bucket that has these options and fails fast while the ring is down."""
     view: V = client._with_options(options)
     if view.name != bucket:
@@ -178,7 +179,7 @@ def _locked() -> Any:
     return _lock
 
 
-def _embedded(path: str) -> Ring:
+def _embedded(path: str) -> LocalRing:
     from dynamo.embedded.ring import BackendRing
 
     key = os.getpid(), path

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import wraps
-from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Concatenate, NamedTuple
 
 from msgspec.structs import replace
 
@@ -35,9 +35,6 @@ LARGE_BYTES = 64 << 10
 ALL_REPLICAS_SHARE = 2
 ID_CHARS_SHOWN = 6  # enough to match log lines, and too few to log in with
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 class Stored(NamedTuple):
     """The result of reading a session id."""
@@ -47,7 +44,7 @@ class Stored(NamedTuple):
     live: bool  # it exists, and has not ended or expired
 
 
-def _hides_id(
+def _hides_id[**P, R](
     function: Callable[Concatenate[CallContext, str, P], Flow[R]],
 ) -> Callable[Concatenate[CallContext, str, P], Flow[R]]:
     """Shorten the session id in the errors of a flow, because the id is the user's cookie."""

@@ -26,7 +26,7 @@ import secrets
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum, auto
-from typing import Any, Protocol, TypeGuard, TypeVar
+from typing import Any, Protocol, TypeGuard
 
 from msgspec.structs import replace
 
@@ -48,7 +48,6 @@ from dynamo.integrations.session_records import Stored, read, read_everywhere, w
 
 log = logging.getLogger("dynamo.integrations")
 
-R = TypeVar("R")
 Data = dict[str, Any]
 
 BUCKET = "sessions"
@@ -148,7 +147,7 @@ class WebSession:
         """The value for the cookie, which is empty if no id is worth keeping."""
         return ".".join(self._ids)
 
-    def run(self, flow: Flow[R]) -> R:
+    def run[R](self, flow: Flow[R]) -> R:
         """Run a flow with a blocking client."""
         result: R = self._calls.driver.run(flow)
         return result

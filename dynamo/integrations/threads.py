@@ -12,9 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import cache, partial
-from typing import Any, TypeVar
-
-R = TypeVar("R")
+from typing import Any
 
 THREADS_MAX = 32
 
@@ -25,7 +23,7 @@ def _executor(pid: int) -> ThreadPoolExecutor:
     return ThreadPoolExecutor(THREADS_MAX, "dynamo-web")
 
 
-async def in_thread(function: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
+async def in_thread[R](function: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
     """Like `asyncio.to_thread`, but in this module's threads."""
     call = partial(copy_context().run, function, *args, **kwargs)
     return await asyncio.get_running_loop().run_in_executor(_executor(os.getpid()), call)

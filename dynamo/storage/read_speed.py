@@ -19,7 +19,6 @@ from collections import deque
 from collections.abc import Callable
 from statistics import median_low
 from time import perf_counter
-from typing import TypeVar
 
 from dynamo.storage.disk_waits import WAIT_S_MIN, WaitStopwatch
 
@@ -30,9 +29,6 @@ UNTIMED_S = 2.0
 # The time from a slow read to the next test, as a multiple of its duration, and its bounds.
 TEST_FACTOR, TEST_S_MIN, TEST_S_MAX = 100, 0.25, 2.0
 SAMPLES = 5
-
-Argument = TypeVar("Argument")
-Result = TypeVar("Result")
 
 
 class ReadSpeed:
@@ -58,7 +54,9 @@ class ReadSpeed:
         """Begin to time reads, unless that has just shown that none blocks."""
         self.is_timing = self.is_timing or perf_counter() >= self._untimed_until_s
 
-    def timed(self, read: Callable[[Argument], Result], argument: Argument) -> Result:
+    def timed[Argument, Result](
+        self, read: Callable[[Argument], Result], argument: Argument
+    ) -> Result:
         """Call `read` in this thread, and record whether it blocked."""
         stopwatch, began_s = WaitStopwatch(), perf_counter()
         result = read(argument)
@@ -73,7 +71,9 @@ class ReadSpeed:
         """Whether the next uncached read should go through `test` instead of a thread."""
         return perf_counter() >= self._test_at_s
 
-    def test(self, read: Callable[[Argument], Result], argument: Argument) -> Result:
+    def test[Argument, Result](
+        self, read: Callable[[Argument], Result], argument: Argument
+    ) -> Result:
         """Like `timed`, for a read that would have gone to a thread."""
         result = self.timed(read, argument)
         self._record_fast()

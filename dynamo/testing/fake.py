@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar, cast, overload
+from typing import Any, cast, overload
 
 from dynamo.client.api.virtual import (
     VirtualAsyncBucket,
@@ -34,17 +34,13 @@ from dynamo.client.protocol.op import Op
 from dynamo.testing.fakedriver import Call, FakeTransport, Rule
 from dynamo.testing.fakewaits import Alarm
 
-T = TypeVar("T")
-D = TypeVar("D")
-B = TypeVar("B")
-
 __all__ = ["Call", "FakeAsyncBucket", "FakeAsyncClient", "FakeBucket", "FakeClient"]
 
 TURNS_MAX = 6
 _OPS = ("", "get", "put", "delete", "range")
 
 
-class FaultInjection(View[T]):
+class FaultInjection[T](View[T]):
     """The fault injection methods of a fake."""
 
     __slots__ = ()
@@ -176,13 +172,13 @@ class FaultInjection(View[T]):
         self._transport.notify()
 
 
-class FakeViews(FaultInjection[T], Generic[T, B]):
+class FakeViews[T, B](FaultInjection[T]):
     """Declares that the views of a fake, whose class is B, are fakes too."""
 
     __slots__ = ()
 
     @overload
-    def bucket(  # type: ignore[misc]
+    def bucket[D](  # type: ignore[misc]
         self: FakeBucket[Any],
         name: str,
         type: type[D],
@@ -198,7 +194,7 @@ class FakeViews(FaultInjection[T], Generic[T, B]):
         merge: Merge | None = None,
     ) -> FakeBucket[Any]: ...
     @overload
-    def bucket(  # type: ignore[misc]
+    def bucket[D](  # type: ignore[misc]
         self: FakeAsyncBucket[Any],
         name: str,
         type: type[D],
@@ -232,7 +228,7 @@ class FakeViews(FaultInjection[T], Generic[T, B]):
         return cast(B, self._with_options(options))
 
 
-class FakeBucket(FakeViews[T, "FakeBucket[T]"], VirtualBucket[T]):
+class FakeBucket[T](FakeViews[T, "FakeBucket[T]"], VirtualBucket[T]):
     """One bucket of a `FakeClient`. Its buckets, groups and `with_options` views are fakes too.
 
     A fault applies to `key` in this bucket only, or with None to every key of every bucket. It
@@ -293,7 +289,7 @@ class _AsyncioFakeTransport(FakeTransport):
         return asyncio.get_running_loop().call_later(seconds, self._finish, op)
 
 
-class FakeAsyncBucket(FakeViews[T, "FakeAsyncBucket[T]"], VirtualAsyncBucket[T]):
+class FakeAsyncBucket[T](FakeViews[T, "FakeAsyncBucket[T]"], VirtualAsyncBucket[T]):
     """One bucket of a `FakeAsyncClient`."""
 
     __slots__ = ()

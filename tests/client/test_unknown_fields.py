@@ -71,7 +71,7 @@ class Team:
 T = TypeVar("T")
 
 
-class Box(msgspec.Struct, Generic[T]):
+class Box(msgspec.Struct, Generic[T]):  # noqa: UP046 - as applications may write it
     item: T
     extra: Any = None
     unknown: UnknownFields | None = None

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
 from math import inf
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from dynamo.bench.engine.drivers import PREFIX, Fields, Spec, StoreDriver, connected
 from dynamo.bench.engine.history import ACKED, FAILED, History
@@ -33,7 +33,6 @@ EXAMPLES_MAX = 10
 # After this many operations, a client may have evicted a key's context. It is half of `KEYS_MAX`
 # in `dynamo.client.causality.context_cache`.
 MEMORY_OPS = 5_000
-T = TypeVar("T")
 
 
 @dataclass
@@ -59,7 +58,7 @@ class CheckResult:
         return vars(self) | counts | {"good": self.good, "examples": examples}
 
 
-def call_for_keys(
+def call_for_keys[T](
     spec: Spec,
     keys: Collection[int],
     call: Callable[[StoreDriver, str], Awaitable[T]],
@@ -88,7 +87,7 @@ def check(
     written = sorted(history.by_key())
     keys = random.Random(0).sample(written, min(keys_max, len(written)))
 
-    def read(call: Callable[[StoreDriver, str], Awaitable[T]]) -> dict[int, T]:
+    def read[T](call: Callable[[StoreDriver, str], Awaitable[T]]) -> dict[int, T]:
         return call_for_keys(spec, keys, call, lambda share: progress("Checking the data", share))
 
     if workload.adds:

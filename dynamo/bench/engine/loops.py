@@ -17,7 +17,7 @@ from array import array
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
-from typing import Self, TypeVar
+from typing import Self
 
 from dynamo.bench.engine.alarm import PreciseTimer
 
@@ -30,7 +30,6 @@ OPS_MAX = 5_000_000  # per log
 BATCH = 16  # overdue operations to send before processing responses
 DRAIN_S = 1.0  # extra wait after the last operation's timeout
 POLL_S = 0.1  # how soon an idle loop notices `stop`
-T = TypeVar("T")
 
 
 class Columns:
@@ -156,7 +155,7 @@ class LoadLoop:
         return self.ops
 
 
-async def for_each(
+async def for_each[T](
     items: Iterable[T], call: Callable[[T], Awaitable[object]], tries: int = 6, in_flight: int = 32
 ) -> None:
     """Process items concurrently and unmeasured, retrying temporary errors with backoff."""
@@ -182,7 +181,7 @@ async def for_each(
         raise errors[0]
 
 
-def run_interruptible(coroutine: Coroutine[object, object, T]) -> T:
+def run_interruptible[T](coroutine: Coroutine[object, object, T]) -> T:
     """Like `asyncio.run`, but signal handlers run between tasks, so they can raise safely."""
 
     async def main() -> T:

@@ -7,13 +7,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from dynamo.sim.campaigns.jobs import Outcome
-
-T = TypeVar("T")
 
 
 class JournalError(ValueError):
@@ -54,7 +51,7 @@ class Journal:
             self.outcomes[outcome.seed] = outcome
         self._complete_bytes = len(text) - len(unfinished)
 
-    def _decode(self, kind: type[T], line: bytes, number: int) -> T:
+    def _decode[T](self, kind: type[T], line: bytes, number: int) -> T:
         try:
             return msgspec.json.decode(line, type=kind)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Literal, Never, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, Self, cast, overload
 
 from dynamo.client.api.batch import AsyncBatch
 from dynamo.client.api.crdts import AsyncCounter, AsyncFlag, AsyncMap, AsyncRegister, AsyncSet
@@ -50,11 +50,8 @@ from dynamo.core.base import messages as m
 if TYPE_CHECKING:
     from dynamo.client.calls.guarantees import Session
 
-T = TypeVar("T")
-D = TypeVar("D")
 
-
-class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
+class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
     """A namespace of keys, with the methods of `Bucket` as coroutines."""
 
     __slots__ = ()
@@ -80,7 +77,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         merge: Callable[[list[T]], T] | None = None,
     ) -> T | None: ...
     @overload
-    async def get(
+    async def get[D](
         self,
         key: Key,
         default: D,
@@ -299,7 +296,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         ttl: Seconds | None = None,
     ) -> T: ...
     @overload
-    async def modify(
+    async def modify[D](
         self,
         key: Key,
         fn: Callable[[T | D], T],
@@ -346,7 +343,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     @overload
     async def pop(self, key: Key) -> T: ...
     @overload
-    async def pop(self, key: Key, default: D) -> T | D: ...
+    async def pop[D](self, key: Key, default: D) -> T | D: ...
     async def pop(self, key: Key, default: Any = MISSING) -> Any:
         """Delete a key and return its value. If it has none, return `default` or raise KeyMissing.
 
@@ -535,7 +532,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         return await self._driver.run_batch(flow)
 
     @overload
-    def bucket(
+    def bucket[D](
         self,
         name: str,
         type: type[D],

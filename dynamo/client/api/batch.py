@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
-from typing import Generic, TypeVar
 
 from dynamo.client.calls import operations
 from dynamo.client.calls.batch import BatchFlow, Flow, batch, deferred
@@ -23,10 +22,8 @@ from dynamo.client.calls.view import Key, View
 from dynamo.client.causality.context import AUTO, Auto
 from dynamo.client.options import Level, Seconds
 
-T = TypeVar("T")
 
-
-class BatchBase(Generic[T]):
+class BatchBase[T]:
     """The base of both batch classes."""
 
     __slots__ = ("_flows", "_view", "results")
@@ -78,7 +75,7 @@ class BatchBase(Generic[T]):
         return f"<{type(self).__name__} of {len(self._flows)} changes>"
 
 
-class Batch(BatchBase[T]):
+class Batch[T](BatchBase[T]):
     """Changes that are sent when a `with` block ends. It raises BatchError if one of them fails.
 
     After the block, `results` has the outcome for each key.
@@ -100,7 +97,7 @@ class Batch(BatchBase[T]):
             self.results.check()
 
 
-class AsyncBatch(BatchBase[T]):
+class AsyncBatch[T](BatchBase[T]):
     """A batch for the asyncio client. Use `async with`; do not await `put` or `delete`."""
 
     __slots__ = ()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Literal, Never, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, Self, cast, overload
 
 from dynamo.client.api.batch import Batch
 from dynamo.client.api.crdts import Counter, Flag, Map, Register, Set
@@ -50,11 +50,8 @@ from dynamo.core.base import messages as m
 if TYPE_CHECKING:
     from dynamo.client.calls.guarantees import Session
 
-T = TypeVar("T")
-D = TypeVar("D")
 
-
-class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
+class Bucket[T](Picklable, UnsupportedMethods, View[T]):
     """The keys under one `name`. It supports `[]` and `in`, but not `len()` or direct iteration."""
 
     __slots__ = ()
@@ -80,7 +77,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         merge: Callable[[list[T]], T] | None = None,
     ) -> T | None: ...
     @overload
-    def get(
+    def get[D](
         self,
         key: Key,
         default: D,
@@ -301,7 +298,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         ttl: Seconds | None = None,
     ) -> T: ...
     @overload
-    def modify(
+    def modify[D](
         self,
         key: Key,
         fn: Callable[[T | D], T],
@@ -348,7 +345,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     @overload
     def pop(self, key: Key) -> T: ...
     @overload
-    def pop(self, key: Key, default: D) -> T | D: ...
+    def pop[D](self, key: Key, default: D) -> T | D: ...
     def pop(self, key: Key, default: Any = MISSING) -> Any:
         """Delete a key and return its value. If it has none, return `default` or raise KeyMissing.
 
@@ -567,7 +564,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         return self._driver.run_batch(flow)
 
     @overload
-    def bucket(
+    def bucket[D](
         self,
         name: str,
         type: type[D],

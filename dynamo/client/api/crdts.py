@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine, Hashable
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from dynamo.client.calls import crdt_hints as hints
 from dynamo.client.calls.call_context import WriteArgs
@@ -33,10 +33,7 @@ from dynamo.client.errors import WrongType
 from dynamo.client.options import Seconds
 from dynamo.core.values import crdt as cv
 
-T = TypeVar("T")
-V = TypeVar("V")
-R = TypeVar("R")
-Awaited = Coroutine[Any, Any, T]
+type Awaited[T] = Coroutine[Any, Any, T]
 
 
 class _Wire:
@@ -73,7 +70,7 @@ class _Wire:
         return f"<{name}; read it with .value>"
 
 
-class _Handle(CrdtChanges[R], Generic[V, R]):
+class _Handle[V, R](CrdtChanges[R]):
     """The base class of all CRDT handles."""
 
     __slots__ = ("_wire",)
@@ -98,7 +95,7 @@ class _Handle(CrdtChanges[R], Generic[V, R]):
 # --- each type, for both clients ------------------------------------------------------------------
 
 
-class _Counter(_Handle[V, R], CounterChanges[R]):
+class _Counter[V, R](_Handle[V, R], CounterChanges[R]):
     __slots__ = ()
 
     KIND = cv.COUNTER
@@ -109,7 +106,7 @@ class _Counter(_Handle[V, R], CounterChanges[R]):
         return self._value()
 
 
-class _Set(_Handle[V, R], SetChanges[R]):
+class _Set[V, R](_Handle[V, R], SetChanges[R]):
     __slots__ = ()
 
     KIND = cv.SET
@@ -120,7 +117,7 @@ class _Set(_Handle[V, R], SetChanges[R]):
         return self._value()
 
 
-class _Register(_Handle[V, R], RegisterChanges[R]):
+class _Register[V, R](_Handle[V, R], RegisterChanges[R]):
     __slots__ = ()
 
     KIND = cv.REGISTER
@@ -131,7 +128,7 @@ class _Register(_Handle[V, R], RegisterChanges[R]):
         return self._value()
 
 
-class _Flag(_Handle[V, R], FlagChanges[R]):
+class _Flag[V, R](_Handle[V, R], FlagChanges[R]):
     __slots__ = ()
 
     KIND = cv.FLAG
@@ -142,7 +139,7 @@ class _Flag(_Handle[V, R], FlagChanges[R]):
         return self._value()
 
 
-class _Map(_Handle[V, R], hints.NotACollection):
+class _Map[V, R](_Handle[V, R], hints.NotACollection):
     __slots__ = ("_blocks",)
 
     KIND = cv.MAP

@@ -19,7 +19,7 @@ from collections import OrderedDict
 from collections.abc import Generator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 from weakref import WeakValueDictionary
 
 from dynamo.client.calls.batch import Flow
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from dynamo.client.drivers.asyncio_driver import AsyncioDriver
     from dynamo.client.protocol.engine import Engine
 
-R = TypeVar("R")
 
 KEPT_MAX = 8  # clients whose connections stay open while unused
 
@@ -165,7 +164,7 @@ class UnpickledDriver(_UnpickledBase):
 
     _driver: BlockingDriver | None
 
-    def run(self, flow: Flow[R]) -> R:
+    def run[R](self, flow: Flow[R]) -> R:
         """Execute a flow in this thread."""
         return self._shared().run(flow)
 
@@ -173,7 +172,7 @@ class UnpickledDriver(_UnpickledBase):
         """Execute one operation and return it finished."""
         return self._shared().run_op(op)
 
-    def run_batch(self, flow: Generator[list[Op], list[Op], R]) -> R:
+    def run_batch[R](self, flow: Generator[list[Op], list[Op], R]) -> R:
         """Execute a batch in this thread."""
         return self._shared().run_batch(flow)
 
@@ -223,7 +222,7 @@ after_atexit(_shared_drivers.close)
 class UnpickledAsyncioDriver(_UnpickledBase):
     """The driver of an unpickled asyncio client. Connections are shared within one event loop."""
 
-    async def run(self, flow: Flow[R]) -> R:
+    async def run[R](self, flow: Flow[R]) -> R:
         """Execute a flow in this task."""
         with self._shared() as driver:
             return await driver.run(flow)
@@ -233,7 +232,7 @@ class UnpickledAsyncioDriver(_UnpickledBase):
         with self._shared() as driver:
             return await driver.run_op(op)
 
-    async def run_batch(self, flow: Generator[list[Op], list[Op], R]) -> R:
+    async def run_batch[R](self, flow: Generator[list[Op], list[Op], R]) -> R:
         """Execute a batch in this task."""
         with self._shared() as driver:
             return await driver.run_batch(flow)

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 from dynamo.client.calls.operations import listed_entry
 from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.results import LiveEntry
 from dynamo.client.calls.view import View
 from dynamo.client.protocol.binding import Binding
 
-T = TypeVar("T")
 
-
-class _Range(Generic[T]):
+class _Range[T]:
     __slots__ = ("_binding", "_group", "_walk")
 
     def __init__(self, group: View[T], walk: RangeWalk) -> None:
@@ -25,7 +21,7 @@ class _Range(Generic[T]):
         return f"<{type(self).__name__} of {self._group!r}>"
 
 
-class Range(_Range[T]):
+class Range[T](_Range[T]):
     """An iterator of entries in key order. After an error, `next` resumes where it stopped."""
 
     __slots__ = ()
@@ -42,7 +38,7 @@ class Range(_Range[T]):
         return listed_entry(self._group._calls, scanned)
 
 
-class AsyncRange(_Range[T]):
+class AsyncRange[T](_Range[T]):
     """The asyncio version of `Range`. Use it with `async for`, from one task at a time."""
 
     __slots__ = ()

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -32,8 +32,6 @@ from dynamo.client.protocol.outcomes import rename_option
 from dynamo.client.protocol.params import RingParams, StatusParams
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
-
-T = TypeVar("T")
 
 
 class Stored(NamedTuple):
@@ -178,7 +176,7 @@ class Raw:
         response: m.WithValues = _bulk_response(op)
         return response
 
-    def run(self, flow: Flow[T]) -> T:
+    def run[T](self, flow: Flow[T]) -> T:
         """Run one flow to completion."""
         result: T = self._driver.run(flow)
         return result

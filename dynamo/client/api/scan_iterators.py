@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from dynamo.client.calls.operations import listed_entry
 from dynamo.client.calls.results import LiveEntry
@@ -12,10 +12,8 @@ from dynamo.client.calls.view import View
 from dynamo.client.errors import WrongType
 from dynamo.client.protocol.binding import Binding
 
-T = TypeVar("T")
 
-
-class _Scan(Generic[T]):
+class _Scan[T]:
     """The position and status properties shared by both iterators."""
 
     __slots__ = ("_binding", "_bucket", "_over", "_walk")
@@ -58,7 +56,7 @@ class _Scan(Generic[T]):
         return frozenset(self._walk.missing)
 
 
-class Scan(_Scan[T]):
+class Scan[T](_Scan[T]):
     """An iterator of entries. Use it from one thread at a time.
 
     After an error, resume by calling `next` again or by starting a new scan from `cursor`. A value
@@ -96,7 +94,7 @@ class Scan(_Scan[T]):
         self._over = True
 
 
-class AsyncScan(_Scan[T]):
+class AsyncScan[T](_Scan[T]):
     """The asyncio version of `Scan`. Use it with `async for`, from one task at a time."""
 
     __slots__ = ()

@@ -10,11 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from inspect import iscoroutinefunction
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, cast
 
 from dynamo.client.errors import NoSuchCall, WrongType
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 DELETE_ALL = "use delete_all(prefix), which scans the bucket and deletes its keys one by one"
 SCAN = "use scan(prefix) to iterate over a bucket; each entry has .key and .value"
@@ -120,7 +118,7 @@ def refuse_dict_access(bucket: object, *_: object) -> NoReturn:
     )
 
 
-def created_by(factory: str, **first: type) -> Callable[[F], F]:
+def created_by[F: Callable[..., Any]](factory: str, **first: type) -> Callable[[F], F]:
     """Make a constructor name `factory`, unless its first argument has the given name and type."""
     ((name, kind),) = first.items()
 
@@ -139,7 +137,7 @@ def created_by(factory: str, **first: type) -> Callable[[F], F]:
     return decorate
 
 
-def only_a_key(hint: str) -> Callable[[F], F]:
+def only_a_key[F: Callable[..., Any]](hint: str) -> Callable[[F], F]:
     """Make a CRDT accessor reject extra arguments with a hint, keeping its signature."""
 
     def decorate(call: F) -> F:
@@ -154,7 +152,7 @@ def only_a_key(hint: str) -> Callable[[F], F]:
     return decorate
 
 
-def one_key(call: F) -> F:
+def one_key[F: Callable[..., Any]](call: F) -> F:
     """Make `delete` reject extra keys with a hint, keeping its signature."""
 
     def check(more: tuple[Any, ...]) -> None:

@@ -8,7 +8,7 @@ supplies the time.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from dynamo.client.api.aio import AsyncBucket, AsyncClient
 from dynamo.client.api.blocking import Bucket, Client
@@ -26,9 +26,6 @@ from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.queues import OpenOps, held_by
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class Transport(Protocol):
@@ -91,7 +88,7 @@ class VirtualDriver:
         self.metrics = transport.metrics
         self.engine = transport.engine
 
-    def run(self, flow: Flow[R]) -> R:
+    def run[R](self, flow: Flow[R]) -> R:
         """Run a flow to completion."""
         queued: Op | None = None  # the last operation that had a ticket
         try:
@@ -153,7 +150,7 @@ class VirtualDriver:
             self.transport.close()
 
 
-class VirtualBucket(Bucket[T]):
+class VirtualBucket[T](Bucket[T]):
     """`dynamo.Bucket` under virtual time."""
 
     __slots__ = ()
@@ -201,7 +198,7 @@ class VirtualAsyncioDriver:
         self.metrics = transport.metrics
         self.engine = transport.engine
 
-    async def run(self, flow: Flow[R]) -> R:
+    async def run[R](self, flow: Flow[R]) -> R:
         """Execute a flow in this task."""
         queued: Op | None = None  # the last operation that had a ticket
         try:
@@ -271,7 +268,7 @@ class VirtualAsyncioDriver:
             self.transport.close()
 
 
-class VirtualAsyncBucket(AsyncBucket[T]):
+class VirtualAsyncBucket[T](AsyncBucket[T]):
     """`dynamo.AsyncBucket` under virtual time."""
 
     __slots__ = ()

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.operations import scanned_entry
@@ -21,7 +21,6 @@ from dynamo.client.protocol.waits import BUSY_REQUESTS
 if TYPE_CHECKING:
     from dynamo.client.watching.watcher import Steps
 
-T = TypeVar("T")
 
 RETRY_FOR = 5.0
 _YEAR_S = 365 * 24 * 3600  # a longer `deadline` block counts as none
@@ -36,7 +35,7 @@ def _is_busy(calls: CallContext) -> bool:
     return engine is not None and engine.in_flight >= BUSY_REQUESTS
 
 
-class _Watch(Generic[T]):
+class _Watch[T]:
     """The argument checks and delivery logic shared by both iterators."""
 
     __slots__ = ("_after", "_binding", "_bucket", "_busy", "_thread", "_watcher")
@@ -133,7 +132,7 @@ class _Watch(Generic[T]):
             raise DeadlineExceeded("the deadline passed before the next change", op="watch")
 
 
-class Watch(_Watch[T]):
+class Watch[T](_Watch[T]):
     """An endless iterator of Entry objects. After an error, iterate again to resume."""
 
     __slots__ = ()
@@ -187,7 +186,7 @@ class Watch(_Watch[T]):
         self.close()
 
 
-class AsyncWatch(_Watch[T]):
+class AsyncWatch[T](_Watch[T]):
     """The asyncio version of `Watch`. Cancelling a wait loses no change."""
 
     __slots__ = ()

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo.client.calls.backlog import wait_for_backlog
 from dynamo.client.calls.pacing import BATCH_BYTES as BATCH_BYTES
@@ -22,9 +22,8 @@ from dynamo.core.base.large_messages import value_bytes
 from dynamo.core.base.messages import OVERLOADED, VALUE_PAYLOAD, Conflict, Get, GetOk, Put, PutOk
 from dynamo.core.base.sort_keys import SortKey
 
-R = TypeVar("R")
 Key = SortKey
-Flow = Generator[Op, Op, R]
+type Flow[R] = Generator[Op, Op, R]
 BatchFlow = Generator[list[Op], list[Op], Results]
 Progress = Callable[[int], Any]  # receives the number of finished keys
 Ended = Callable[[Any, Any, Exception | None], None]  # receives the key, and the value or the error

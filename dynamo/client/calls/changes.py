@@ -12,7 +12,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Hashable
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -30,10 +30,9 @@ from dynamo.core.base import messages as m
 from dynamo.core.values import crdt as cv
 from dynamo.core.values import edits, packed
 
-R = TypeVar("R")
 Change = list[Any]  # a `core.values.crdt` operation; in a remove, the element is unencoded
 Path = list[tuple[int, str]]
-Put = Callable[[list[Change]], R]
+type Put[R] = Callable[[list[Change]], R]
 
 # Set elements and register values always use this codec. Equal elements need equal bytes, and a
 # node must merge them without knowing the bucket's codec.
@@ -58,7 +57,7 @@ class _AlwaysTrue(hints.UsageHints):
         return True
 
 
-class CrdtChanges(_AlwaysTrue, Generic[R]):
+class CrdtChanges[R](_AlwaysTrue):
     """Operations on the value at `path` within a key. Each passes its changes to `put`."""
 
     __slots__ = ("_path", "_put")
@@ -68,7 +67,7 @@ class CrdtChanges(_AlwaysTrue, Generic[R]):
         self._put = put
 
 
-class CounterChanges(hints.NotANumber, CrdtChanges[R]):
+class CounterChanges[R](hints.NotANumber, CrdtChanges[R]):
     """An integer that clients can increment and decrement concurrently."""
 
     __slots__ = ()
@@ -88,7 +87,7 @@ class CounterChanges(hints.NotANumber, CrdtChanges[R]):
         return self.increment(-by)
 
 
-class SetChanges(hints.NotACollection, CrdtChanges[R]):
+class SetChanges[R](hints.NotACollection, CrdtChanges[R]):
     """A set in which an add wins over a concurrent remove of the same element."""
 
     __slots__ = ()
@@ -104,7 +103,7 @@ class SetChanges(hints.NotACollection, CrdtChanges[R]):
         return self._put([[self._path, cv.REMOVE, element] for element in elements])
 
 
-class RegisterChanges(CrdtChanges[R]):
+class RegisterChanges[R](CrdtChanges[R]):
     """A single value of any type. If writes are concurrent, the last write wins."""
 
     __slots__ = ()
@@ -116,7 +115,7 @@ class RegisterChanges(CrdtChanges[R]):
         return self._put([[self._path, cv.WRITE, PLAIN.encode("", value)]])
 
 
-class FlagChanges(CrdtChanges[R]):
+class FlagChanges[R](CrdtChanges[R]):
     """A boolean for which enabling wins over a concurrent disable."""
 
     __slots__ = ()
@@ -279,7 +278,7 @@ def _has_one_encoding(elements: packed.Branch, element: Hashable) -> bool:
     return type(element) in (str, bytes)
 
 
-def _query(calls: CallContext, key: Key, kind: int, evaluate: Callable[[bytes], R]) -> Flow[R]:
+def _query[R](calls: CallContext, key: Key, kind: int, evaluate: Callable[[bytes], R]) -> Flow[R]:
     full = calls.full_key(key)
     contexts, began = calls.context_cache(), logical_time()
     op = yield from _read(calls, full, calls.deadline_ms())

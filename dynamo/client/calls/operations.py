@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Mapping
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -51,8 +51,6 @@ from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import shown_group, shown_key
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
-
-E = TypeVar("E", bound=Entry[Any])
 
 KEEP_EXPIRY_ATTEMPTS = 4  # conditional writes, before a put that cannot lose the race
 
@@ -133,7 +131,7 @@ def _read(calls: CallContext, key: Key, op: Op) -> Flow[Entry[Any]]:
     return entry_of(calls, key, began, op, Entry)
 
 
-def entry_of(calls: CallContext, key: Key, began: int, op: Op, kind: type[E]) -> E:
+def entry_of[E: Entry[Any]](calls: CallContext, key: Key, began: int, op: Op, kind: type[E]) -> E:
     """Build the entry for a finished get, and record that the caller has read the key."""
     response: m.GetOk = response_of(op)
     full, context, values = op.key, response.context, response.values
@@ -161,7 +159,7 @@ def entry_of(calls: CallContext, key: Key, began: int, op: Op, kind: type[E]) ->
     )
 
 
-def scanned_entry(calls: CallContext, scanned: ScannedKey, kind: type[E]) -> E:
+def scanned_entry[E: Entry[Any]](calls: CallContext, scanned: ScannedKey, kind: type[E]) -> E:
     """Build a scan's next entry. Prefetched keys count as read only from this point."""
     return entry_of(calls, shown_key(scanned.full), scanned.began, scanned.op, kind)
 

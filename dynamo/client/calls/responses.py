@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -12,8 +12,6 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import crdt, packed
-
-R = TypeVar("R")
 
 ValuesResponse = m.GetOk | m.Conflict | m.PutOk
 
@@ -46,7 +44,7 @@ def own_context(op: Op) -> bytes:
     return (response.own or op.context) if response.values else response.context
 
 
-def with_degraded(flow: Generator[Op, Op, R]) -> Generator[Op, Op, tuple[R, bool]]:
+def with_degraded[R](flow: Generator[Op, Op, R]) -> Generator[Op, Op, tuple[R, bool]]:
     """Run a flow, and return its result and whether any of its operations lacked a quorum."""
     degraded = False
     try:

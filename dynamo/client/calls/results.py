@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from dynamo.client.calls.responses import Identical
 from dynamo.client.causality.context import Context
 from dynamo.client.errors import BatchError, ConflictError, LocalFunction, portable
 from dynamo.client.traces import Trace
 
-T = TypeVar("T")
 LogFailures = Callable[[], None]
 
 
@@ -39,7 +38,7 @@ def expiry_of(values: list[Any]) -> float | None:
     return latest_ms / 1000 or None
 
 
-class Entry(Generic[T]):
+class Entry[T]:
     """The full result of a read.
 
     `siblings` lists all values, newest first, and `stamps` their Unix timestamps. Pass `context` to
@@ -133,7 +132,7 @@ class Entry(Generic[T]):
         return f"<Entry {self.key!r}{group}: {self.siblings!r}>"
 
 
-def _picklable(merge: Callable[[], T]) -> Callable[[], T]:
+def _picklable[T](merge: Callable[[], T]) -> Callable[[], T]:
     """Merge now, because another process has neither the client nor its merge function."""
     try:
         return partial(_identity, merge())
@@ -141,11 +140,11 @@ def _picklable(merge: Callable[[], T]) -> Callable[[], T]:
         return LocalFunction(merge)
 
 
-def _identity(value: T) -> T:
+def _identity[T](value: T) -> T:
     return value
 
 
-class LiveEntry(Entry[T]):
+class LiveEntry[T](Entry[T]):
     """An entry of a scan or range, which always has a value.
 
     If the bucket has a merge function, `value` is the merged value, which is not written back.

@@ -8,7 +8,7 @@ Clocks are never compared: a coordinator's steps are timed from when the client 
 
 from __future__ import annotations
 
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -19,8 +19,6 @@ from dynamo.client.traces import Step as Step
 from dynamo.client.traces import Trace as Trace
 from dynamo.core.base import messages as m
 
-R = TypeVar("R")
-
 
 def summary(op: Op, answered: list[str]) -> Trace:
     """Return the short trace that is available without `explain=True`."""
@@ -28,7 +26,7 @@ def summary(op: Op, answered: list[str]) -> Trace:
     return Trace(op.coordinator, answered, asked, (op.ended_ms - op.started_ms) / 1000)
 
 
-def explained(flow: Flow[R]) -> Flow[R]:
+def explained[R](flow: Flow[R]) -> Flow[R]:
     """Run a flow, and attach the trace to its result or exception."""
     builder = _TraceBuilder()
     try:

@@ -7,7 +7,7 @@ the client.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from dynamo.client.calls.call_context import CallContext, ValueCoder, checked_merge
 from dynamo.client.encoding.codec import Codec, Coder
@@ -21,11 +21,10 @@ from dynamo.core.base.sort_keys import SortKey
 if TYPE_CHECKING:
     from dynamo.client.calls.guarantees import Session
 
-T = TypeVar("T")
 Key = SortKey  # integers and datetimes only in a group
 
 
-class View(Generic[T]):
+class View[T]:
     """The base class of buckets. It holds the call context, and derives other views."""
 
     __slots__ = ("_calls", "_driver", "name")

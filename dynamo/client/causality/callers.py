@@ -21,16 +21,13 @@ from contextvars import ContextVar
 from functools import wraps
 from traceback import walk_stack
 from types import TracebackType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 from weakref import ref
 
 import msgspec
 
 from dynamo.client.causality.context_cache import CallerContexts, ContextCache, SharedContexts
 from dynamo.client.origin import reset_on_fork
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class Callers:
@@ -181,7 +178,7 @@ def leave() -> None:
         _entered.set(inner.outer)
 
 
-def in_request(function: Callable[P, R]) -> Callable[P, R]:
+def in_request[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Bind `function` to the current request, so that it can run in another thread.
 
         pool.submit(dynamo.in_request(load), "cart:7")

@@ -7,14 +7,11 @@ recreated ring. The engine fails their operations with WrongRing before it sends
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo.client.errors import WrongRing
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.ring_identity import RingConstraint
-
-R = TypeVar("R")
-Step = TypeVar("Step", Op, list[Op])
 
 
 class Binding(RingConstraint):
@@ -28,7 +25,7 @@ class Binding(RingConstraint):
         if engine is not None and (error := self.error(engine.discovery.ring_id)):
             raise error
 
-    def apply(
+    def apply[Step: (Op, list[Op]), R](
         self, flow: Generator[Step, Step, R], interrupt: bool = True
     ) -> Generator[Step, Step, R]:
         """Run a flow or a batch flow with this binding.

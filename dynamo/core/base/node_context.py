@@ -15,7 +15,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from dynamo.core.base import reports
 from dynamo.core.base.config import Config
@@ -24,8 +24,6 @@ from dynamo.core.base.request_budget import RequestBudget
 from dynamo.core.base.store import Store
 from dynamo.core.base.trust import DiskTrust
 from dynamo.core.base.turn import Turn
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -69,14 +67,14 @@ class NodeContext:
         self.stats: Counter[str] = Counter()
         self._components: dict[type, object] = {}
 
-    def add(self, component: T, kind: type[T] | None = None) -> T:
+    def add[T](self, component: T, kind: type[T] | None = None) -> T:
         """Register and return a component. `kind` is the class that a stub substitutes for."""
         kind = kind or type(component)
         assert kind not in self._components, f"a node has only one {kind.__name__}"
         self._components[kind] = component
         return component
 
-    def component(self, kind: type[T]) -> T:
+    def component[T](self, kind: type[T]) -> T:
         """Return the node's instance of `kind`. Raise LookupError if it has not been added yet."""
         if kind not in self._components:
             raise LookupError(f"{kind.__name__} must be built before the components that use it")

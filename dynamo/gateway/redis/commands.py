@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dynamo.client.errors import DynamoError
 from dynamo.gateway import limits
@@ -25,7 +25,6 @@ from dynamo.gateway.redis.replies import (
 )
 from dynamo.gateway.redis.stores import Reader, Store
 
-T = TypeVar("T")
 Outcome = tuple[Reply, Item | None]  # see `database.Change`
 
 # The options that set an expiry: their unit in milliseconds, and whether they are Unix times.
@@ -242,7 +241,7 @@ async def ttl(option: bytes, database: Reader, key: bytes) -> Reply:
 # --- several keys ---------------------------------------------------------------------------------
 
 
-async def for_each(
+async def for_each[T](
     database: Reader,
     keys: Iterable[bytes],
     action: Callable[[bytes], Awaitable[tuple[T, Item | None]]],

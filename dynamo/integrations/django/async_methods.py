@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from asgiref.sync import sync_to_async
 
 from dynamo.integrations.threads import in_thread
 
-R = TypeVar("R")
 
-
-def threaded(method: Callable[..., R]) -> Callable[..., Coroutine[Any, Any, R]]:
+def threaded[R](method: Callable[..., R]) -> Callable[..., Coroutine[Any, Any, R]]:
     """Return an async method that does not wait for the ring in Django's thread."""
 
     async def run(self: Any, /, *args: Any, **kwargs: Any) -> R:

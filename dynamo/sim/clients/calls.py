@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from copy import copy
 from dataclasses import dataclass, field
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from msgspec.structs import replace
 
@@ -28,8 +28,7 @@ from dynamo.sim.clients.call_contexts import SimulatedBucket, SimulatedCalls
 from dynamo.sim.clients.client_profiles import ClientProfile, Levels
 from dynamo.sim.clients.workload import CODEC, Cancelled, KnownState, PutResult, SimClient
 
-R = TypeVar("R")
-Steps = Generator[list[Op] | int, None, R]  # part of a lane
+type Steps[R] = Generator[list[Op] | int, None, R]  # part of a lane
 
 
 @dataclass
@@ -93,7 +92,7 @@ class ObservedCall(SimulatedBucket):
         call.calls.merge = (lambda siblings: []) if profile.merges else None
         return call
 
-    def run(self, flow: Flow[R] | Generator[list[Op], list[Op], R]) -> Steps[R]:
+    def run[R](self, flow: Flow[R] | Generator[list[Op], list[Op], R]) -> Steps[R]:
         """Run a flow or a batch to its end, unless the application cancels it."""
         running: Any = flow
         if self.caller.session is not None:

@@ -7,7 +7,6 @@ session    create a web session, save a field of it, or revoke it
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TypeVar
 
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import WriteArgs
@@ -24,13 +23,11 @@ from dynamo.sim.clients.call_contexts import SimulatedBucket
 from dynamo.sim.clients.calls import OpaqueCall, Steps
 from dynamo.sim.clients.workload import Cancelled, Lane, SimClient
 
-R = TypeVar("R")
-
 LIFETIME_MS = 3_600_000
 SESSION_MS = 200  # how long all clients use the same session
 
 
-def run_flow(client: SimClient, flow: Flow[R], ops: list[Op] | None = None) -> Steps[R]:
+def run_flow[R](client: SimClient, flow: Flow[R], ops: list[Op] | None = None) -> Steps[R]:
     """Run a flow whose writes the oracle cannot interpret, and append its operations to `ops`."""
     call = OpaqueCall(client, is_separate=True)
     call.ops = [] if ops is None else ops

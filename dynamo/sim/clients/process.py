@@ -19,7 +19,7 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
 from types import SimpleNamespace, coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo.client.calls.guarantees import KEYS_MAX, Session
 from dynamo.client.causality import callers, context_cache
@@ -29,8 +29,7 @@ from dynamo.sim.checkers.history import Seen
 from dynamo.sim.checkers.read_model import THREADS, Identity, ReadModel
 from dynamo.sim.clients.client_profiles import ClientProfile
 
-R = TypeVar("R")
-Steps = Generator[Any, None, R]
+type Steps[R] = Generator[Any, None, R]
 
 SESSIONS = 2
 NEW_THREADS = 0.05  # the share of actions that start a thread although another is idle
@@ -133,7 +132,7 @@ class Process(callers.Callers):
         yield from self._run(thread, partial(next, lane))
         idle.append(thread)
 
-    def as_request(self, steps: Steps[R]) -> Steps[R]:
+    def as_request[R](self, steps: Steps[R]) -> Steps[R]:
         """Run steps in a new web request, as its streamed WSGI body or its ASGI coroutine."""
         results: list[R] = []
 

@@ -9,15 +9,13 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Any, TypeVar, assert_type
+from typing import Any, assert_type
 
 import dynamo
 import dynamo.admin
 import dynamo.integrations.asgi
 import dynamo.sim
 import dynamo.testing
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -80,7 +78,7 @@ def successor(number: int) -> int:
     return number + 1
 
 
-def changed(bucket: dynamo.Bucket[T], change: Callable[[T], T], default: T) -> T:
+def changed[T](bucket: dynamo.Bucket[T], change: Callable[[T], T], default: T) -> T:
     return bucket.modify("a", change, default)
 
 
