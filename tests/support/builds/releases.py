@@ -13,7 +13,7 @@ import pytest
 from tests.support import ROOT
 from tests.support.plugins.shared_builds import shared_build
 
-# The commits whose programs and data every later release supports.
+# The commits whose data every later release opens.
 RELEASES = {
     "0.1.0": "dc8aabc",
     "0.3.0": "4e85be1",
@@ -23,7 +23,9 @@ RELEASES = {
     "0.7.0": "f462420c",
     "0.8.0": "172e6281",
     "0.9.0": "43e47f6c",
+    "0.10.0": "3a5f1fa6",
 }
+PREVIOUS = "0.10.0"  # the only one whose programs, nodes and clients are supported
 # The releases without groups, watches, marked plain puts and `touch(key, None)`.
 BEFORE_0_4 = ("0.1.0", "0.3.0")
 # The releases without sites, SQLite, `always_available` and `WrongRing`.
