@@ -15,8 +15,7 @@ Import skips expired values. Write timestamps are not exported.
 
 "identical": true marks siblings that are repeats of one plain put, and so read as one value.
 
-A key in a group is {"group": "ada", "sort": 7}, with {"datetime": "..."} for a time. Releases
-before 0.4.0 reject this form, whereas they would ignore a separate field and store a plain key.
+A key in a group is {"group": "ada", "sort": 7}, with {"datetime": "..."} for a time.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ EXPIRED = "expired since it was exported"
 _BAD_NAME = "a key or bucket that is neither text nor b64"
 _BAD_VALUE = "a value that cannot be stored"
 _TAG = bytes([AUTO])
-# Python parses deeper values than a client of an earlier release on Python 3.13 can decode.
+# Python parses deeper values than every client can decode.
 DEPTH_MAX = 800
 _pack = msgspec.msgpack.Encoder().encode
 _unpack: Callable[[bytes], Any] = msgspec.msgpack.Decoder().decode

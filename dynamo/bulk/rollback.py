@@ -33,8 +33,6 @@ from dynamo.core.cluster.ring import full_key
 CREATE, OVERWRITE, EXPIRE, NEW, SAME = "create", "overwrite", "expire", "new", "same"
 _DELETION = Stored(b"")
 ROUNDS = 3  # attempts at a key that other clients keep writing
-# Nodes before 0.4.0 derive the expiry from a relative TTL, which adds the latency of the request.
-EXPIRY_SLACK_MS = 10_000
 
 
 class KeySelection(NamedTuple):
@@ -131,13 +129,13 @@ class Reverter:
 
     # --- comparing ----------------------------------------------------------------------------
 
-    def compare(self, advance: Advance, slack_ms: int = 0) -> Counter[str]:
+    def compare(self, advance: Advance) -> Counter[str]:
         """Compare the ring with the saved state, and return the number of keys by action."""
         self._db.execute("DELETE FROM plan")
         for full, current in self._live():
             if (saved := self._saved(full)) is None:
                 action = NEW
-            elif self._matches(saved, current, slack_ms):
+            elif self._matches(saved, current):
                 action = SAME
             else:
                 action = OVERWRITE if saved.values else EXPIRE
@@ -150,7 +148,7 @@ class Reverter:
         )
         return Counter(dict(self._db.execute("SELECT action, count(*) FROM plan GROUP BY action")))
 
-    def _matches(self, saved: SavedKey, current: StoredKey, slack_ms: int = 0) -> bool:
+    def _matches(self, saved: SavedKey, current: StoredKey) -> bool:
         values = self._unexpired(current.values)
         if len(values) != len(saved.values) or (
             values[1:] and saved.identical != current.identical
@@ -161,7 +159,7 @@ class Reverter:
         unmatched = [(content(payload), end_ms) for payload, end_ms in sorted(values)]
         for payload, end_ms in sorted(saved.values):
             wanted = content(payload)
-            equal = [x for x in unmatched if x[0] == wanted and abs(x[1] - end_ms) <= slack_ms]
+            equal = [x for x in unmatched if x[0] == wanted and x[1] == end_ms]
             if not equal:
                 return False
             unmatched.remove(equal[0])
@@ -276,7 +274,4 @@ class Reverter:
     ) -> Flow[m.WithValues]:
         flags = m.DELETE if value is _DELETION else m.NO_TTL
         put = full, value.payload, context, 0, plain, value.expires_ms
-        reply = yield from self._raw.put(*put, flags | m.IF_SAME)
-        if isinstance(reply, m.Conflict) and reply.context == context:
-            reply = yield from self._raw.put(*put, flags)  # a 0.1.0 node ignores IF_SAME
-        return reply
+        return (yield from self._raw.put(*put, flags | m.IF_SAME))

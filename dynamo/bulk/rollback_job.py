@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
-from statistics import median_low
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from dynamo.admin.connection import AdminConnection
@@ -19,7 +18,6 @@ from dynamo.bulk.records import key_label
 from dynamo.bulk.rollback import (
     CREATE,
     EXPIRE,
-    EXPIRY_SLACK_MS,
     NEW,
     OVERWRITE,
     SAME,
@@ -30,9 +28,8 @@ from dynamo.bulk.rollback import (
 from dynamo.bulk.rollback_source import RollbackSource
 from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.raw import Raw
-from dynamo.client.errors import AccessDenied, DynamoError
+from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import join_words, key_text
-from dynamo.core.base import reports
 from dynamo.core.base.sort_keys import SortKey
 
 if TYPE_CHECKING:
@@ -75,11 +72,7 @@ def open_rollback(
         on_unreachable(unreachable)
     all_up = not unreachable and len(ring.nodes) >= ring.n
     client = connection.client(timeout=connection.timeout or CALL_S, tries=CALL_TRIES, w="quorum")
-    raw, reachable = Raw(client), {x: y for x, y in ring.nodes.items() if x not in unreachable}
-    with suppress(AccessDenied):  # nodes before 0.8.0 report only their own clocks
-        replies = connection.transport.status(reachable, reports.STATUS, connection.query_timeout)
-        if clocks := [reply["wall_ms"] for reply in replies.values() if reply.get("wall_ms")]:
-            raw.set_ring_time(median_low(clocks))
+    raw = Raw(client)
     identity = running_ring(connection, ring.cluster, raw.tag())
     with scratch_database() as scratch:
         reverter = Reverter(raw, scratch, source.selection, all_up)
@@ -182,7 +175,7 @@ class RollbackJob:
         try:
             advance = start_step(progress, "keys rolled back", self.differing)
             self._reverter.apply(self._delete_new, advance)
-            self._compare(start_step(progress, "keys verified"), EXPIRY_SLACK_MS)
+            self._compare(start_step(progress, "keys verified"))
         except DynamoError as error:
             error.maybe_applied = error.maybe_applied or self.changed > 0
             raise
@@ -191,7 +184,7 @@ class RollbackJob:
         """Yield the keys that `differing` counts."""
         return self._reverter.differences(self._delete_new)
 
-    def _compare(self, advance: Advance, slack_ms: int = 0) -> Counter[str]:
-        counts = self._reverter.compare(advance, slack_ms)
+    def _compare(self, advance: Advance) -> Counter[str]:
+        counts = self._reverter.compare(advance)
         self.differing = counts.total() - counts[SAME] - (0 if self._delete_new else counts[NEW])
         return counts

@@ -19,6 +19,7 @@
     Outliers, BusyNodes    slow nodes
     ReadAhead              pages of scans and background work on a slow disk
     Gossip                 cluster state
+    Releases               rolling upgrades
     Bootstrap, Lineage     creating a ring; rejecting other rings and former members
     RollbackDetector       detection of outdated disks
     SweepMarks, RowGate    detection of missed purges
@@ -70,6 +71,7 @@ from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.lineage import Lineage
 from dynamo.core.cluster.outliers import Outliers
+from dynamo.core.cluster.releases import Releases
 from dynamo.core.cluster.ring import Member
 from dynamo.core.cluster.speed import StepTimes
 from dynamo.core.cluster.startup_clock import StartupClock
@@ -102,6 +104,7 @@ from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rebalancing.moves import Moves
 from dynamo.core.rebalancing.row_handover import RowHandover
+from dynamo.core.rows import old_formats
 from dynamo.core.rows.expiry_rebuild import ExpiryRebuilder
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.tree_rebuild import TreeRebuilder
@@ -132,6 +135,7 @@ class Components:
         keys: Mapping[str, AccessKeyRecord] | None,
         bootstrap: Sequence[str],
     ) -> None:
+        old_formats.convert(context.store, context.name)
         self.syncs = context.add(SyncQueue(context))
         self.cluster = context.add(ClusterState(context, me, initial_members, keys))
         self.table = context.add(self.cluster.table)
@@ -168,6 +172,7 @@ class Components:
         self.step_times = context.add(StepTimes())
         self.busy_nodes = context.add(BusyNodes(context))
         self.outliers = context.add(Outliers(context))
+        self.releases = context.add(Releases(context))
         self.gossip = context.add(Gossip(context, list(seeds)))
         self.streams = context.add(Streams(context))
         self.sender = context.add(BackgroundSender(context))

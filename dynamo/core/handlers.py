@@ -84,7 +84,6 @@ def peer_handlers(
             m.Forwarded: parts.forwarding.on_forwarded,
             m.ChunkOk: parts.streams.on_chunk_ok,
             m.RelayScan: parts.relay.on_relay,
-            m.RelayedScan: parts.relay.on_relayed,
             m.ListRange: parts.ranges.on_list,
             m.RangeListed: parts.ranges.on_listed,
             m.Ping: parts.outliers.on_ping,

@@ -4,7 +4,7 @@
 be reopened with values that would misplace its keys. It also records each node's name, zone and
 ports, and whether it is an initial member. Ports are reused because nodes store their peers'
 addresses; if one is taken, new ports are chosen. Sites and authentication are recorded only if
-they are used, so that earlier releases can open every other ring.
+they are used.
 """
 
 from __future__ import annotations

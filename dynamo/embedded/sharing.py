@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
@@ -121,13 +120,8 @@ class RingLease:
         if self.is_last:
             self.leave()
             return False
-        self._lock_as_user(fcntl.LOCK_SH)
+        lock(self._user_lock.number, fcntl.LOCK_SH)
         return True
-
-    def _lock_as_user(self, how: int) -> bool:
-        # Releases up to 0.5.0 lock only the pipe, which other systems than Linux do not support.
-        files = [self._user_lock, self._write_end] if sys.platform == "linux" else [self._user_lock]
-        return all(lock(file.number, how) for file in files)
 
     def create(self) -> None:
         """Become the first user, stopping any nodes left from an earlier run. Raises NodeFailed."""
@@ -140,7 +134,6 @@ class RingLease:
             self._write_end = HeldDescriptor(pipes.writing_end(self._folder / "users"))
             self._user_lock = HeldDescriptor(_open(self._folder / "users.lock"))
             fcntl.flock(self._user_lock.number, fcntl.LOCK_SH)  # raises if locks are unsupported
-            self._lock_as_user(fcntl.LOCK_SH)
             holder_list = pipes.hide(self._write_end.number, self._folder / "users")
             self._holder_list = HeldDescriptor(holder_list)
         except OSError:
@@ -169,7 +162,9 @@ class RingLease:
     def is_last(self) -> bool:
         """Return whether this is the only user. Check only when leaving: it may drop the shared
         lock."""
-        return bool(self._read_end or (self._write_end and self._lock_as_user(fcntl.LOCK_EX)))
+        if self._read_end:
+            return True
+        return bool(self._write_end) and lock(self._user_lock.number, fcntl.LOCK_EX)
 
     @property
     def is_removed(self) -> bool:

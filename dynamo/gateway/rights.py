@@ -1,6 +1,6 @@
 """Reject a request that its access key does not permit, before its body is read.
 
-The nodes still check every operation. If they are too old to report a key's rights, only they do.
+The nodes still check every operation.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.responses import response_of
 from dynamo.client.errors import AccessDenied
 from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.params import RingParams, StatusParams
+from dynamo.client.protocol.params import StatusParams
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.sort_keys import SortKey
@@ -22,7 +22,6 @@ from dynamo.core.cluster.access import Rights
 from dynamo.core.cluster.items import READ, WRITE, AccessKeyRecord
 
 CACHE_S = 1.0
-UNSUPPORTED_CACHE_S = 60.0  # older nodes log each query as a denied request
 
 
 class RightsCache:
@@ -52,23 +51,15 @@ class RightsCache:
         expires_s, rights = self._cached.get(file, (0.0, None))
         if time.monotonic() >= expires_s:
             rights = await view._driver.run(_fetch(view))
-            self._cached[file] = (
-                time.monotonic() + (CACHE_S if rights else UNSUPPORTED_CACHE_S),
-                rights,
-            )
+            self._cached[file] = time.monotonic() + CACHE_S, rights
         return rights
 
 
 def _fetch(view: AsyncBucket[bytes]) -> Flow[Rights | None]:
-    """Return None if the node does not report rights. Raises AccessDenied for a revoked key."""
+    """Return None if the ring has no authentication. Raises AccessDenied for a revoked key."""
     until, tries = view._calls.deadline_ms(), view._calls.options.tries
     op = Op(m.Status, b"", until, StatusParams(str(reports.RIGHTS)), tries=tries)
     yield op
-    if isinstance(op.error, AccessDenied):  # older nodes require the metrics role for this query
-        ping = Op(m.Ring, b"", until, RingParams(), tries=tries)
-        yield ping
-        response_of(ping)
-        return None
     report = msgspec.json.decode(response_of(op).body)
     if not report:
         return None

@@ -8,8 +8,8 @@ hashes to one slot. A slot holds a token: the node's client port and 14 random b
 
 A table counts only while it is locked. The node releases the lock to invalidate all keys, and the
 kernel releases it when the node exits for any reason. A file is never locked twice, so no token
-outlives a crash that lost writes, and a copy of the file has no effect. Nodes of earlier releases,
-and nodes that `dynamo.local` did not start, have no table.
+outlives a crash that lost writes, and a copy of the file has no effect. Nodes that `dynamo.local`
+did not start have no table.
 
 The file is not mapped, because access to a truncated mapping raises SIGBUS.
 """

@@ -14,23 +14,21 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from dynamo.core.base import groups, spaces
+from dynamo.core.base import spaces
 from dynamo.storage.contract import StoreMismatch
 
 Changes = Mapping[bytes, bytes | None]  # on-disk key -> value, or None to delete the row
 KeyRange = tuple[bytes, bytes]  # on-disk keys, start <= key < end
 
-# The directory format. Raise it when older releases must not open what newer ones wrote.
-FORMAT = 3  # for a store whose ring uses sites or has changed its replication factor
-GROUPS_FORMAT = 2
-PLAIN_FORMAT = 1  # for a store whose ring has neither those nor groups
+# The directory format, which a store gets when it is opened. Formats 1 and 2 are subsets of it.
+# A higher one is due only once a store holds something that the previous release would misread,
+# because it prevents a downgrade.
+FORMAT = 3
 
 PREFIX = tuple(bytes([space]) for space in spaces.ALL)
 _PREFIX_END = tuple(bytes([space + 1]) for space in spaces.ALL)
 IDENTITY_KEY = PREFIX[spaces.META] + b"store.identity"
 RUN_KEY = PREFIX[spaces.META] + b"store.run"
-GROUPS_IN_USE_KEY = PREFIX[spaces.META] + groups.IN_USE
-SITES_IN_USE_KEY = PREFIX[spaces.RING] + spaces.SITES_IN_USE
 
 
 def upper_bound(space: int, end: bytes | None) -> bytes:
@@ -38,10 +36,9 @@ def upper_bound(space: int, end: bytes | None) -> bytes:
     return _PREFIX_END[space] if end is None else PREFIX[space] + end
 
 
-def identity_row(cluster: str, node: str, grouped: bool, has_sites: bool = False) -> bytes:
-    """Encode a directory's owner and the lowest format that describes its contents."""
-    version = FORMAT if has_sites else GROUPS_FORMAT if grouped else PLAIN_FORMAT
-    return json.dumps({"format": version, "cluster": cluster, "node": node}).encode()
+def identity_row(cluster: str, node: str) -> bytes:
+    """Encode a directory's format and owner."""
+    return json.dumps({"format": FORMAT, "cluster": cluster, "node": node}).encode()
 
 
 def check_identity(path: Path, row: bytes, cluster: str, node: str) -> None:

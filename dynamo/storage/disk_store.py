@@ -25,7 +25,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import NoReturn
 
-from dynamo.core.base import groups, spaces
+from dynamo.core.base import spaces
 from dynamo.core.base.store import Loader
 from dynamo.storage.ballast import Ballast
 from dynamo.storage.contract import (
@@ -40,11 +40,9 @@ from dynamo.storage.contract import (
     pages,
 )
 from dynamo.storage.disk_format import (
-    GROUPS_IN_USE_KEY,
     IDENTITY_KEY,
     PREFIX,
     RUN_KEY,
-    SITES_IN_USE_KEY,
     Changes,
     KeyRange,
     check_identity,
@@ -282,17 +280,12 @@ class DiskStore(ABC):
         )
         self.fresh, self.unclean, self.may_have_lost_unsynced = run.fresh, run.unclean, run.outrun
         self.undeleted = run.undeleted
-        rows = {RUN_KEY: run.row(clean=False, pending=run.flags_pending)}
-        if self.get(spaces.META, IDENTITY_KEY[1:]) is None:
-            rows[IDENTITY_KEY] = self._identity_row()
+        rows = {
+            RUN_KEY: run.row(clean=False, pending=run.flags_pending),
+            IDENTITY_KEY: identity_row(*self._owner),
+        }
         self._persist("a write", lambda: self._apply((), rows, sync=True))
         run.begin()
-
-    def _identity_row(self) -> bytes:
-        grouped = self.get(spaces.META, groups.IN_USE) is not None
-        return identity_row(
-            *self._owner, grouped, self.get(spaces.RING, spaces.SITES_IN_USE) is not None
-        )
 
     def _claim(self, cluster: str, node: str) -> bool:
         """Return True if the directory is new. Raises StoreMismatch if it has another owner."""
@@ -512,8 +505,6 @@ class DiskStore(ABC):
     def _batch(self) -> tuple[list[KeyRange], dict[bytes, bytes | None]]:
         """Return the open batch, with the store's own rows that must change together with it."""
         deleted, changes = self._buffer.disk_batch()
-        if GROUPS_IN_USE_KEY in changes or SITES_IN_USE_KEY in changes:
-            changes[IDENTITY_KEY] = self._identity_row()
         if self._run.flags_pending:
             # In the same batch as the node's response to the flags, so that neither exists alone.
             changes[RUN_KEY] = self._run.row(clean=False, pending=False)

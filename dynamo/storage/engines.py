@@ -1,11 +1,10 @@
 """Identifies the storage engine of a data directory, and chooses one for a new directory.
 
-The file ENGINE names the engine. Directories of earlier releases and RocksDB backups lack it, and
+The file ENGINE names the engine. Directories from before 0.5.0 and RocksDB backups lack it, and
 it can be lost or corrupted like any file, so an engine's data files take precedence.
 
-Earlier releases do not read ENGINE, and would create an empty RocksDB database next to the SQLite
-one. A SQLite directory therefore has a RocksDB manifest that names an unknown comparator, which
-every release refuses to open.
+A SQLite directory also has a RocksDB manifest that names an unknown comparator. A program that does
+not read ENGINE therefore refuses it, instead of creating an empty RocksDB database there.
 """
 
 from __future__ import annotations

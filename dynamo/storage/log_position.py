@@ -4,7 +4,7 @@ A log that was emptied while the store was closed looks like one that had no wri
 therefore compares the position that the engine has recovered with this record.
 
 The record is written between steps and never synced, so it can be behind the log. It names its run,
-because a run of an earlier release, or a restore, leaves it in place without updating it.
+because a run of a release before 0.10.0, or a restore, leaves it in place without updating it.
 """
 
 from __future__ import annotations

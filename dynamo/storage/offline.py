@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from msgspec import msgpack
 
-from dynamo.core.base import groups, spaces
+from dynamo.core.base import spaces
 from dynamo.osutil.fsync import sync
 from dynamo.storage.contract import Row, StoreError
 from dynamo.storage.disk_format import FORMAT, IDENTITY_KEY, PREFIX, RUN_KEY, Changes, identity_row
@@ -80,11 +80,8 @@ def reassign(
     A value of None deletes the row. The store is marked as possibly out of date, because it lacks
     the node's later writes.
     """
-    stored = _read_spaces(path, (spaces.META, spaces.RING))
-    grouped = groups.IN_USE in stored[spaces.META]
-    has_sites = spaces.SITES_IN_USE in stored[spaces.RING]
     changes = {PREFIX[space] + key: value for space in rows for key, value in rows[space].items()}
-    changes[IDENTITY_KEY] = identity_row(cluster, node, grouped, has_sites)
+    changes[IDENTITY_KEY] = identity_row(cluster, node)
     changes[RUN_KEY] = json.dumps({"clean": False, "unclean": True}).encode()
     try:
         with _engine(path).open_writer(path) as write:

@@ -53,16 +53,16 @@ class StoreRun:
         self._path = path
         self._last = last
         self.durability = durability
-        legacy, identity = legacy_identity(path), directory_identity(path)
+        place, identity = marker_status(path), directory_identity(path)
         self._identifiers = {
-            "place": legacy,  # for earlier versions
+            "place": place,
             "born": identity,
             "system": boot_id(),
             **failures.new_run_ids(path),
         }
         self.fresh = created or bool(last.get("fresh"))
         was_unclean = not created and (
-            _may_have_lost_acknowledged(path, last) or _is_copy(last, legacy, identity)
+            _may_have_lost_acknowledged(path, last) or _is_copy(last, place, identity)
         )
         self.unclean = was_unclean or lost_rows
         self.outrun = not created and may_have_lost_unsynced(path, last)
@@ -127,7 +127,7 @@ def may_have_lost_unsynced(path: Path, last: dict[str, Any]) -> bool:
     """
     if last.get("outrun"):
         return True
-    if last.get("clean") or "system" not in last:  # earlier versions synced every write
+    if last.get("clean") or "system" not in last:  # the oldest stores synced every write
         return False
     return _may_have_lost_cache(path, last["system"], last)
 
@@ -155,14 +155,14 @@ def _may_have_lost_acknowledged(path: Path, last: dict[str, Any]) -> bool:
     return "system" not in last or may_have_lost_unsynced(path, last)
 
 
-def _is_copy(last: dict[str, Any], legacy: list[int], identity: list[list[int]]) -> bool:
+def _is_copy(last: dict[str, Any], place: list[int], identity: list[list[int]]) -> bool:
     """Whether this directory is a copy of the one in which the previous run took place.
 
     A different ctime alone proves nothing, because it changes with a file's owner, mode and links.
-    Earlier versions recorded nothing else. A hard-linked copy shares its files, but not the
+    The oldest stores recorded nothing else. A hard-linked copy shares its files, but not the
     directory itself.
     """
-    if last.get("place", legacy) == legacy:
+    if last.get("place", place) == place:
         return False
     known = last.get("born")
     return known is None or not all(map(is_same, known, identity, strict=False))
@@ -185,8 +185,8 @@ def _marker_file(path: Path) -> Path:
     return file
 
 
-def legacy_identity(path: Path) -> list[int]:
-    """The directory identity that earlier releases used to detect copies."""
+def marker_status(path: Path) -> list[int]:
+    """The marker's inode and ctime. While both are unchanged, the directory is not a copy."""
     status = _marker_file(path).stat()
     return [status.st_ino, status.st_ctime_ns]
 

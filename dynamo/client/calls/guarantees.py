@@ -12,7 +12,7 @@ but not forge, so the client can detect a stale response. It then retries, with 
 are reachable, and raises StaleRead at the deadline (see `freshness`).
 
 A session belongs to the ring that it first used (see `binding`). Its token records that ring as a
-key that starts with `RING_PREFIX`, which releases up to 0.4.0 keep without interpreting it.
+key that starts with `RING_PREFIX`.
 
 Scans are not covered. Concurrent calls on one key each see only the calls that finished before they
 started.

@@ -94,7 +94,6 @@ def get(
         return siblings[0]  # no write-back: another client's merge function may count them
     merged = writing.merge_siblings(calls, key, siblings, response, chosen)
     option = calls.options.write_back
-    # After a degraded read, older nodes would give an outdated value the newest timestamp.
     if (merge is None if option is None else option) and not response.degraded:
         yield from write_back(calls, key, full, until, response, merged, chosen)
     return merged

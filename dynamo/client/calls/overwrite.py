@@ -5,9 +5,9 @@
 
 Each message replaces only what the client had received before sending it, so a delayed message
 cannot overwrite later writes. The coordinator makes concurrent overwrites wait for the second round
-(see `core.coordinator.reservations`). With nodes before 0.5.0 or several coordinators, the rounds
-continue until about a quarter of the timeout is left. The put is then stored with the last context,
-at worst as a sibling of newer writes.
+(see `core.coordinator.reservations`). With several coordinators, the rounds continue until about a
+quarter of the timeout is left. The put is then stored with the last context, at worst
+as a sibling of newer writes.
 
 All rounds share one put id. Otherwise, a first attempt that was stored late, read and replaced
 would not be recognized, and the next round would overwrite its replacement. A merged value is a
@@ -22,9 +22,6 @@ The acknowledgement then lists both, and the client writes its value again, as a
 Unread siblings are kept unless they are identical plain puts or a merge function absorbs them.
 After one merge, every later round must merge too. A delete removes all siblings. A CONFLICT has
 whole payloads only for a call that merges or reports them (see `core.base.omitted_payloads`).
-
-A 0.1.0 node responds with CONFLICT regardless of the context, so the same response twice means that
-nothing has changed.
 """
 
 from __future__ import annotations
@@ -69,8 +66,8 @@ def continue_overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
     flags, merged, began_ms = op.flags, False, op.started_ms
     while op.response is not None and isinstance(op.response, m.Conflict):
         context, values = op.response.context, siblings_of(op.response)
-        is_known = context == op.context
-        mode = m.CAUSAL if is_known or is_last_round(op, began_ms) else m.AUTO
+        assert context != op.context, "TRIAL"
+        mode = m.CAUSAL if is_last_round(op, began_ms) else m.AUTO
         payload: bytes | None = op.params.payload
         if merged or len(values) > 1:
             payload = absorb(replace(op.response, values=values), op.maybe_applied)
@@ -78,16 +75,14 @@ def continue_overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
             if payload is None and op.response.identical:
                 payload = op.params.payload  # replace them like a single value
         if payload is None:
-            # Only nodes that support UNREAD can tell which of a row's values this may replace.
             op = next_round(op, context, mode, flags | m.UNREAD)
             if mode == m.CAUSAL:
                 op.context = b""
-                op.mode = m.BLIND if is_known else m.CAUSAL
         elif merged:
             flags &= ~m.PLAIN
             op = next_round_with_value(op, context, mode, payload)
         else:
-            is_late = mode == m.CAUSAL and not is_known and not flags & m.DELETE
+            is_late = mode == m.CAUSAL and not flags & m.DELETE
             op = next_round(op, context, mode, flags | (m.UNREAD if is_late else 0))
         yield op
     return op
@@ -97,8 +92,8 @@ def replace_missed_value(op: Op, is_pinned: bool) -> Flow[Op]:
     """Replace the current value if an acknowledged overwrite has missed it. Return the last put.
 
     That put may have failed. Nothing else would remove the value, because later overwrites take
-    the two for a conflict. Nodes before 0.7.0 cannot tell it from one (see `core.rows.forks`), so
-    there it is replaced only if the put has replaced nothing.
+    the two for a conflict. It is replaced if the node has told it from one (see `core.rows.forks`),
+    or if the put has replaced nothing.
 
     Another client may have read and replaced the value already, and the lagging coordinator would
     not know. Unless the client `is_pinned`, a replica that has both values therefore decides.

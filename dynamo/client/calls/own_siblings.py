@@ -21,17 +21,15 @@ def are_own(calls: CallContext, op: Op, contexts: ContextCache, replaces_own_wri
     shared = calls.callers.shared
     if op.key not in shared.unknown_outcomes and op.key not in shared.resent:
         return False
-    values = op.response.values
-    put_ids = op.response.put_ids or [None] * len(values)
-    others = [
-        Sibling(value[m.VALUE_STAMP_MS], value[m.VALUE_PAYLOAD], put_id)
-        for value, put_id in zip(values, put_ids, strict=False)
-    ]
+    values, put_ids = op.response.values, op.response.put_ids or ()
+    if len(put_ids) != len(values):
+        return False
+    payloads = [value[m.VALUE_PAYLOAD] for value in values]
+    others = list(map(Sibling, payloads, put_ids, strict=True))
     if not op.flags & m.DELETE:
-        own = [value for value in others if value.is_from(op.put_id, op.params.payload)]
-        if not own:
+        if (own := Sibling(op.params.payload, op.put_id)) not in others:
             return False  # another write has already replaced it
-        others.remove(own[0])
+        others.remove(own)
     if replaces_own_writes:
         others = shared.resent.without_copies(op.key, contexts.caller, others)
     return shared.are_own(op.key, contexts, others)

@@ -7,11 +7,14 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from dynamo.client.errors import ConfigurationError
 from dynamo.client.protocol.degrading import found_no_replica
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.outcomes import UPGRADE_HINT
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import crdt, packed
+from dynamo.core.version import OLDEST_SUPPORTED
 
 ValuesResponse = m.GetOk | m.Conflict | m.PutOk
 
@@ -75,10 +78,16 @@ class Expiry(NamedTuple):
 
     @classmethod
     def of(cls, response: ValuesResponse) -> Expiry:
-        """If any value is permanent, so is the result. A new key gets the bucket's default."""
+        """If any value is permanent, so is the result. A new key gets the bucket's default.
+
+        Raises ConfigurationError for an unsupported node's response, which lacks the origin.
+        """
         values = response.values
         if not (ttl_ms := left_ms(values)):
             return cls(m.NO_TTL if values else 0)
+        if response.expiry_origin is None:
+            message = f"the value came from a node that runs a release before {OLDEST_SUPPORTED}"
+            raise ConfigurationError(message, hint=UPGRADE_HINT)
         if response.expiry_origin == m.OWN_TTL:
             return cls(m.KEEP_TTL, ttl_ms, max(value[m.VALUE_EXPIRES_MS] for value in values))
         return cls(m.KEEP_TTL, 0 if response.expiry_origin == m.BUCKET_TTL else ttl_ms)

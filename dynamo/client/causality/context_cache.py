@@ -333,9 +333,8 @@ class SharedContexts:
         """Return whether each value is a different one of this caller's unknown outcomes."""
         others = values[:]
         for scope, put_id, payload in self.unknown_outcomes.get(key, ()):
-            matches = [value for value in others if value.is_from(put_id, payload)]
-            if matches and scope == caller.scope():
-                others.remove(matches[0])
+            if (own := Sibling(payload, put_id)) in others and scope == caller.scope():
+                others.remove(own)
         return not others
 
 

@@ -181,8 +181,7 @@ class Sockets:
                     socket = self._sockets.get(address) or self._open(address)
                     if address not in self._up and not _option(socket, _EVENTS) & _OUT:
                         raise zmq.Again
-                    for frame in engine.frames(now, address, messages):
-                        _send(socket, frame, _DONTWAIT)
+                    _send(socket, engine.frame(now, messages), _DONTWAIT)
                 except zmq.ZMQError as error:
                     self._on_send_failed(now, address, messages, error)
             for address, _ in frames:

@@ -12,8 +12,7 @@ Other types use extensions. DO NOT RENUMBER them: they are part of the storage f
     13 OrderedDict, and 14 Counter, as 9        15 defaultdict, as [name of its factory, pairs]
 
 A datetime in a named zone has the name after its microseconds, as a decimal number: ISO 8601
-allows any number of digits there, and Python skips those after the sixth. Older clients
-therefore still read the right time, with its offset from UTC.
+allows any number of digits there, and Python skips those after the sixth.
 
 Dataclasses and msgspec Structs are stored as maps. These are stored as the equal built-in value:
 NumPy scalars, StrEnum and IntEnum members, named tuples, rendered templates, and subclasses of

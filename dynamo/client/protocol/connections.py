@@ -11,7 +11,7 @@ from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.deadlines import Deadlines
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.first_calls import FirstCalls
-from dynamo.client.protocol.op import NodeState
+from dynamo.client.protocol.op import DISCONNECTED, NodeState
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.outage import Outage
 from dynamo.client.protocol.router import RequestRouter
@@ -67,6 +67,9 @@ class ConnectionEvents:
                 self._attempts.wait_for_node(now_ms, op, node)
             else:
                 self._router.route(now_ms, op)
+        if node.checked_ms >= 0:
+            node.checked_ms = -1
+            self._router.route_all(now_ms, list(node.blocked_ops))
         parked = self._operations.parked
         if gone and parked and all(seed.unknown for seed in self._discovery.seeds):
             for op in [op for op in parked if not op.waits_for_dns]:
@@ -77,6 +80,8 @@ class ConnectionEvents:
         node.note = "its connection broke"
         node.withdrawn = 0
         self._first_calls.on_lost(node)
+        node.set_release(now_ms, DISCONNECTED)
+        node.checked_ms = -1
         if not node.avoided:
             node.failed(now_ms)
         for item in [item for item in node.waiting.values() if item.sent]:
@@ -97,6 +102,7 @@ class ConnectionEvents:
                 self._deadlines.expire(now_ms, op)
             else:
                 self._router.route(now_ms, op)
+        self._router.route_all(now_ms, list(node.blocked_ops))
         self._discovery.refresh(now_ms)
 
     def denied(self, now_ms: int, node: NodeState) -> None:

@@ -51,6 +51,7 @@ class Deadlines:
         if ring is None and self._refusals.has_refused(op.started_ms):
             why = self._refusals.error(op)
         outcomes.name_sites(op, ring, why)
+        outcomes.name_unsupported(nodes, why)
         error = self._others.adapt_error(now_ms, op, why, discovery.ring_id.name, via)
         self._outage.expired(now_ms, op, error)
         self._operations.end(now_ms, op, error=error)

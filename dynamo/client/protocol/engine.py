@@ -7,7 +7,7 @@
 An operation (`Op`) finishes with a `response` or an `error`. Each attempt (`Attempt`) has its own
 request number. The engine is the drivers' interface, and passes each event to one of its parts:
 
-    a new operation     `router`, which uses `admission`, `selection` and `attempts`
+    a new operation     `router`, which uses `admission`, `selection`, `releases` and `attempts`
     a frame             `responses`, then `retries` for a rejection or `ring_updates` for a ring
     a connection        `connections`
     a timer             `hedging`, `retries` or `deadlines`
@@ -51,6 +51,7 @@ from dynamo.client.protocol.outage import Outage
 from dynamo.client.protocol.outbox import Outbox
 from dynamo.client.protocol.read_routing import ReadRouting
 from dynamo.client.protocol.recent_writes import RecentWrites
+from dynamo.client.protocol.releases import NodeReleases
 from dynamo.client.protocol.responses import ResponseHandler, decode_responses
 from dynamo.client.protocol.retries import Retries
 from dynamo.client.protocol.ring_identity import RingId
@@ -121,6 +122,7 @@ class Engine:
         self._waits = Waits(operations, discovery, attempts, timers)
         self.single = SingleCall(operations, discovery, attempts, self._outbox, self._direct)
         self._first_calls = FirstCalls(operations, discovery, self._outbox, timers)
+        self._releases = NodeReleases(operations, discovery, self._outbox, timers)
         self._ordinary = OrdinaryRequests(
             operations=operations,
             discovery=discovery,
@@ -143,6 +145,7 @@ class Engine:
             degradation=self._degradation,
             waits=self._waits,
             first_calls=self._first_calls,
+            releases=self._releases,
         )
         operations.send_next = self._router.route
 
@@ -175,6 +178,7 @@ class Engine:
             router=router,
             attempts=self._attempts,
             first_calls=self._first_calls,
+            releases=self._releases,
         )
         self._responses = ResponseHandler(
             operations=operations,
@@ -361,21 +365,6 @@ class Engine:
     def frame(self, now_ms: int, messages: list[Message]) -> bytes:
         """Encode one batch from `outgoing`."""
         return frames.encode_frame(self.discovery.ring_id.tag, self.id, 0, now_ms, messages)
-
-    def frames(self, now_ms: int, address: str, messages: list[Any]) -> list[bytes]:
-        """Like `frame`, but a probe has no tag if it is alone or its node is avoided.
-
-        Nodes up to 0.4.0 respond to nothing else if they belong to another ring.
-        """
-        node = self._nodes.get(address)
-        if node is None or not (
-            node.avoided or (type(messages[0]) is m.Ring and len(messages) == 1)
-        ):
-            return [frames.encode_frame(self.discovery.ring_id.tag, self.id, 0, now_ms, messages)]
-        probes = [message for message in messages if message.req == node.probe_req]
-        others = [message for message in messages if message.req != node.probe_req]
-        parts = (self.tag, others), (NO_TAG, probes)
-        return [frames.encode_frame(tag, self.id, 0, now_ms, part) for tag, part in parts if part]
 
     def unsent(
         self, now_ms: int, address: str, messages: list[Any], why: str = "", gone: bool = False

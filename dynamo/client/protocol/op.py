@@ -39,6 +39,14 @@ GRACE_MS = 150
 OUTSIDE_MS = 1_000
 UNANSWERED = "connected, but not responding"  # the note of a node that has been sent a request
 
+# NodeState.release (see `releases`). A node gets writes from REPORTED on.
+UNSUPPORTED: Final = 0
+DISCONNECTED: Final = 1  # it may have restarted, so only its own responses count
+UNREPORTED: Final = 2  # only its response to a get can tell
+UNKNOWN: Final = 3
+REPORTED: Final = 4
+SUPPORTED: Final = 5
+
 _UPDATE_FLAGS: Final = m.UPDATE | m.EDIT
 
 # The valid response types for each request type.
@@ -331,7 +339,7 @@ class Relayable(Op):
 class OptionalOp(Op):
     """A read of all sites whose caller can continue without it.
 
-    It is not retried if a replica is known to be down, and nodes without sites may serve it.
+    It is not retried if a replica is known to be down.
     """
 
     __slots__ = ()
@@ -386,6 +394,16 @@ class EarlyRead(Attempt):
         return self._read.request(self.req, now_ms, version, timeout_ms_max, 0, 0)
 
 
+class ReleaseCheck(EarlyRead):
+    """A read whose response shows the release of the node that `write` needs (see `releases`)."""
+
+    __slots__ = ("write",)
+
+    def __init__(self, req: int, read: Op, write: Op, node: NodeState) -> None:
+        super().__init__(req, read, node)
+        self.write = write
+
+
 class NodeState:
     """One node address, with its pending requests and its health."""
 
@@ -396,6 +414,7 @@ class NodeState:
         "blocked_ms",
         "blocked_ops",
         "cause",
+        "checked_ms",
         "denied",
         "failures",
         "first_probe_req",
@@ -409,6 +428,7 @@ class NodeState:
         "probe_req",
         "reached",
         "refused_ms",
+        "release",
         "responded_ms",
         "responded_req",
         "round_trip_ms",
@@ -445,6 +465,8 @@ class NodeState:
         self.note = "not tried"  # reported if no node can be reached
         self.cause = ""  # why there is no connection, if the driver knows
         self.unknown = False  # its host name does not resolve
+        self.release: int = UNKNOWN
+        self.checked_ms = -1  # since when a check of its release has had no response
 
     def __repr__(self) -> str:
         state = "avoided" if self.avoided else "ok"
@@ -515,16 +537,31 @@ class NodeState:
         return not self.avoided
 
     def alive(self) -> None:
-        """Mark the node as healthy."""
+        """Mark the node as healthy, unless its release is unsupported."""
+        if self.release == UNSUPPORTED:
+            return
         self.failures = 0
         self.avoided = False
         self.denied = False
+
+    def set_release(self, now_ms: int, release: int) -> list[Op]:
+        """Record the node's release. If that is news, return the operations that wait for it."""
+        if release == self.release:
+            return []
+        was_unsupported = self.release == UNSUPPORTED
+        self.release, self.checked_ms = release, -1
+        if release == UNSUPPORTED:
+            self.failed(now_ms)
+        elif was_unsupported:
+            self.alive()
+        return list(self.blocked_ops)
 
     def reset(self) -> None:
         """Forget the requests and the health of the node that had this address before."""
         self.waiting.clear()
         self.outbox.clear()
         self.outside_ms, self.silent_ms = 0, -1
+        self.release, self.checked_ms = UNKNOWN, -1
         self.alive()
 
     def refused(self, now_ms: int, why: str = "", unknown: bool = False) -> bool:

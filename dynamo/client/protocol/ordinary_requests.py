@@ -21,7 +21,7 @@ from typing import Any, Final
 from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.direct_reads import DirectReads, combine
 from dynamo.client.protocol.discovery import RingDiscovery
-from dynamo.client.protocol.op import LATENCY_SAMPLES, NodeState, Op, OrdinaryAttempt
+from dynamo.client.protocol.op import LATENCY_SAMPLES, REPORTED, NodeState, Op, OrdinaryAttempt
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.outbox import Outbox
 from dynamo.client.protocol.read_routing import ReadRouting
@@ -156,7 +156,7 @@ class OrdinaryRequests:
             if params.flags & _OTHER_GET_FLAGS or params.pr or params.sites or params.r > ring.n:
                 return None
             nodes = self._direct.replicas(op, ring, owners) or nodes
-        elif params.w > ring.n:
+        elif params.w > ring.n or nodes[0].release < REPORTED:
             return None
         for node in nodes:
             if node.avoided or node.blocked_ms > now_ms:

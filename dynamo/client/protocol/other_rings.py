@@ -1,8 +1,7 @@
 """Tracks nodes that belong to another ring, and decides whether the client's ring was recreated.
 
-A node of another ring rejects requests with OTHER_RING. Releases up to 0.4.0 drop them instead,
-but respond to a probe, which is sent without a cluster tag. Either response starts a round of
-probes to all seeds and members. The client switches to the other ring if
+A node of another ring rejects requests with OTHER_RING. That starts a round of probes to all seeds
+and members. The client switches to the other ring if
 
   * every seed has responded as a node of that ring, which has the name of the client's ring, and
   * every member has responded as a node of another ring, or has ignored all probes for `QUIET_MS`.

@@ -10,6 +10,7 @@ from dynamo.client.protocol.op import (
     EarlyRead,
     NodeState,
     Op,
+    ReleaseCheck,
     request_timeout_ms,
 )
 from dynamo.client.protocol.routing import RoutingTable
@@ -46,6 +47,13 @@ class Outbox:
         node.outbox.append(item)
         self.nodes[node] = None
         return item
+
+    def add_check(self, read: Op, write: Op, node: NodeState) -> None:
+        """Queue a read that checks a node's release for a write."""
+        self.last_req = req = self.last_req + 1
+        node.waiting[req] = item = ReleaseCheck(req, read, write, node)
+        node.outbox.append(item)
+        self.nodes[node] = None
 
     def mark_sent(self, sent_ms: int) -> None:
         """Remove all attempts, because their requests were sent without the outbox."""

@@ -10,7 +10,15 @@ from typing import Any
 from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import RingDiscovery
-from dynamo.client.protocol.op import RESPONSES, Attempt, EarlyRead, NodeState, Op, Relayable
+from dynamo.client.protocol.op import (
+    RESPONSES,
+    Attempt,
+    EarlyRead,
+    NodeState,
+    Op,
+    Relayable,
+    ReleaseCheck,
+)
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.ordinary_requests import OrdinaryRequests
 from dynamo.client.protocol.other_rings import OtherRings
@@ -81,13 +89,7 @@ class ResponseHandler:
             is_typical = op is not None and op.kind is not m.Wait and not op.sites
             node.record_latency(now_ms - item.sent_ms, is_typical)
             if op is None:
-                if type(item) is EarlyRead:
-                    if held := self._updates.first_calls.on_read(now_ms, item, message, tag):
-                        self._router.route(now_ms, held)
-                    continue
-                self._discovery.confirmed_ms = max(self._discovery.confirmed_ms, item.sent_ms)
-                self._updates.slow.on_probe(node, item.sent_ms, now_ms)
-                self._updates.learn(now_ms, node, message, tag)
+                self._on_own_request(now_ms, item, message, tag)
                 continue
             op.open.remove(item)
             if op.kind is m.Wait:
@@ -117,6 +119,24 @@ class ResponseHandler:
                 self._operations.stats["malformed"] += 1
                 op.uncertain = op.uncertain or op.kind is m.Put
                 self._retries.back_off(now_ms, op, 0)
+
+    def _on_own_request(self, now_ms: int, item: Attempt, response: Any, tag: bytes) -> None:
+        """Process the response to a request that is not an attempt of an operation."""
+        node = item.node
+        if type(item) is EarlyRead:
+            if held := self._updates.first_calls.on_read(now_ms, item, response, tag):
+                self._router.route(now_ms, held)
+        elif type(item) is not ReleaseCheck:
+            self._discovery.confirmed_ms = max(self._discovery.confirmed_ms, item.sent_ms)
+            self._updates.slow.on_probe(node, item.sent_ms, now_ms)
+            self._updates.learn(now_ms, node, response, tag)
+        elif type(response) is m.GetOk:
+            self._router.route_all(now_ms, self._updates.releases.on_read(now_ms, node, response))
+        elif type(response) is m.Failed and item.write.blocked_on is node:
+            node.checked_ms = -1
+            item.write.stop_waiting()
+            item.write.asked.append(node)
+            self._retries.on_failed(now_ms, item.write, node, response)
 
     def _on_part(self, now_ms: int, op: Op, item: Attempt, response: Any) -> None:
         """Process a replica's response to a direct read."""

@@ -14,6 +14,7 @@ from dynamo.client.protocol.first_calls import FirstCalls
 from dynamo.client.protocol.op import NodeState
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.other_rings import OtherRings
+from dynamo.client.protocol.releases import NodeReleases
 from dynamo.client.protocol.ring_identity import RingId
 from dynamo.client.protocol.router import RequestRouter
 from dynamo.client.protocol.site_refusals import SiteRefusals
@@ -35,6 +36,7 @@ class RingUpdates:
         router: RequestRouter,
         attempts: Attempts,
         first_calls: FirstCalls,
+        releases: NodeReleases,
     ) -> None:
         self._operations = operations
         self._discovery = discovery
@@ -43,6 +45,7 @@ class RingUpdates:
         self._router = router
         self._attempts = attempts
         self.first_calls = first_calls
+        self.releases = releases
         self.slow = SlowNodes(discovery)
 
     def learn(self, now_ms: int, node: NodeState, message: Message, tag: bytes) -> None:
@@ -67,6 +70,7 @@ class RingUpdates:
                 self._attempts.shorten(now_ms, down)
             self.slow.learn(now_ms, node, message.slow)
             self._attempts.learn_hedge_delay(message)
+        self._router.route_all(now_ms, self.releases.on_ring(now_ms, node, message))
         if not is_changed and not (operations.parked and discovery.ring):
             return
         if is_first and isinstance(message, m.RingIs):

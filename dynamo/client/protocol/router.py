@@ -1,8 +1,8 @@
 """Decides how an operation proceeds whenever it needs a new attempt.
 
-It may have to wait for its key's queue, for probes or for a connection. Otherwise it takes the
-short path (`single_call`), goes to several replicas (`direct_reads`), or goes to one coordinator
-(`selection`).
+It may have to wait for its key's queue, for probes, for a connection or for the release of its
+node. Otherwise it takes the short path (`single_call`), goes to several replicas (`direct_reads`),
+or goes to one coordinator (`selection`).
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from dynamo.client.protocol.degrading import Degradation
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.first_calls import FirstCalls
-from dynamo.client.protocol.op import CLIENT, Op
+from dynamo.client.protocol.op import CLIENT, REPORTED, NodeState, Op
 from dynamo.client.protocol.operations import OperationTable
+from dynamo.client.protocol.releases import NodeReleases
 from dynamo.client.protocol.selection import NodeSelector
 from dynamo.client.protocol.single_call import SingleCall
 from dynamo.client.protocol.waits import Waits
@@ -40,6 +41,7 @@ class RequestRouter:
         waits: Waits,
         discovery: RingDiscovery,
         first_calls: FirstCalls,
+        releases: NodeReleases,
     ) -> None:
         self._operations = operations
         self._timers = timers
@@ -52,6 +54,7 @@ class RequestRouter:
         self._waits = waits
         self._discovery = discovery
         self._first_calls = first_calls
+        self._releases = releases
 
     def route(self, now_ms: int, op: Op, direct: bool = True, alone: bool = False) -> None:
         """Send the operation to the best node, or hold it until that node is reachable.
@@ -88,6 +91,9 @@ class RequestRouter:
         if node.blocked_ms > now_ms:
             self._attempts.wait_for_node(now_ms, op, node)
             return
+        if node.release < REPORTED and op.kind is m.Put:
+            self._check_release(now_ms, op, node)
+            return
         if op.sent:
             self._operations.stats["retries"] += 1
         if op.lacks_parts and not op.open and (replica := self._direct.ask_again(now_ms, op)):
@@ -97,3 +103,19 @@ class RequestRouter:
         if not (direct and self._direct.ask(now_ms, op)):
             self._attempts.add(now_ms, op, node)
         self._attempts.start_timer(now_ms, op, node)
+
+    def route_all(self, now_ms: int, ops: list[Op]) -> None:
+        """Route the operations that have waited for a node."""
+        for op in ops:
+            if op.blocked_on is not None:  # routing one can end the next in its key's queue
+                self.route(now_ms, op)
+
+    def _check_release(self, now_ms: int, op: Op, node: NodeState) -> None:
+        """A check that gets no response has the same effect as an attempt that gets none."""
+        if self._releases.hold(now_ms, op, node):
+            if op.may_degrade and not op.done:
+                self._degradation.probe(now_ms, op)
+            return
+        if op.may_degrade:
+            self._degradation.on_timeout(now_ms, op)
+        self.route(now_ms, op)

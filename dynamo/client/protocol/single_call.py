@@ -22,7 +22,7 @@ from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.degrading import PROBE_SHARE
 from dynamo.client.protocol.direct_reads import DirectReads, combine
 from dynamo.client.protocol.discovery import RingDiscovery
-from dynamo.client.protocol.op import UNANSWERED, NodeState, Op
+from dynamo.client.protocol.op import REPORTED, UNANSWERED, NodeState, Op
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.outbox import Outbox
 from dynamo.core.base import messages as m
@@ -77,7 +77,7 @@ class SingleCall:
         owners = (ring.readers if op.spread else ring.coordinators)[op.partition]
         left_ms = op.deadline_ms - now_ms
         wait_ms = left_ms // (op.tries + 2) - (left_ms // PROBE_SHARE if op.may_degrade else 0)
-        if op.kind is m.Put:
+        if op.kind is m.Put and owners[0].release >= REPORTED:
             nodes = owners[:1]
             op.routing = ring.routing[op.partition]
         elif op.kind is m.Get and not self._direct.fallbacks.owed:

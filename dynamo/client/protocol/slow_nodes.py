@@ -7,7 +7,7 @@ The ring cannot see a link that is slow for one client only. If calls to a node 
 client therefore probes it together with another node. Probes bypass a node's request queue, so a
 node that is only busy is not much later. It is slow after `STRIKES` such comparisons in a row,
 which takes longer than the ring needs. A replica forwards overwrites to the primary unless the ring
-agrees, so nodes before 0.6.0, which do not, are never treated as slow.
+agrees.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The engine's handling of a watch's long-lived operations.
 
 They are slow by design, so they count toward neither `max_in_flight` nor a node's latency. A WAIT
-without a response does not mark its node as unhealthy, because releases before 0.4.0 ignore it.
-The engine never retries one; the watch decides what follows.
+without a response does not mark its node as unhealthy. The engine never retries one; the watch
+decides what follows.
 """
 
 from __future__ import annotations

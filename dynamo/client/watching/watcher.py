@@ -8,7 +8,7 @@ A key is always read after the response that made it dirty, and the next WAIT co
 response's position, so no write is missed. A key also becomes dirty when a value is due to expire.
 
 Everything is reread periodically, more often as fewer subscriptions are live. This one rule covers
-older nodes, full waiter tables and fallback nodes, and makes a disconnected watch fail.
+full waiter tables and fallback nodes, and makes a disconnected watch fail.
 
 The initial state is the first read of a key, or of every key in the first listing of a group.
 A replica's first response gives its position, and makes everything dirty. To read each value once,

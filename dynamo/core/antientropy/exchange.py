@@ -409,7 +409,7 @@ class Exchange:
             self.copies.on_roots(copy, sender, is_equal, counts, reply.sent_at_ms)  # M3: retried
             if is_equal and counts:
                 self.sync_status.apply_ids(partition, sender)
-                self._ledger.record_sync(partition, sender, reply.coverage[partition], True)
+                self._ledger.record_sync(partition, sender, reply.coverage[partition])
             self.wake()
 
     def _learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
@@ -429,7 +429,7 @@ class Exchange:
         is_synced = partition not in peer.unsynced
         self._catch_up.on_comparison(partition, sender, sent_at_ms, is_synced)
         if freshness != IS_OUTDATED:  # else its rows are not in its tree
-            self._ledger.record_sync(partition, sender, reply.coverage[partition], is_synced)
+            self._ledger.record_sync(partition, sender, reply.coverage[partition])
         self.sync_status.record_sync(partition, sender, is_synced, freshness)
 
     def _needs_sync_with(self, partition: int, name: str) -> bool:

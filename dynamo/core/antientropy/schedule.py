@@ -205,7 +205,7 @@ class WalkSchedule:
         An outdated peer shows nothing, because its rows are in quarantine.
         """
         if self._replica.trees.known(walk.partition) and walk.freshness != IS_OUTDATED:
-            self._replica.ledger.record_sync(walk.partition, walk.peer, walk.coverage, walk.counts)
+            self._replica.ledger.record_sync(walk.partition, walk.peer, walk.coverage)
 
     def _is_needed(self, walk: TreeWalk) -> bool:
         """Return whether a walk is still needed. The replica set may have changed."""

@@ -14,14 +14,10 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from dynamo.core.base import sort_keys
-from dynamo.core.base.spaces import META
-from dynamo.core.base.store import Store
-from dynamo.core.base.turn import Turn
 
 BUCKET_BYTES_MAX: Final = 128
 GROUP_BYTES_MAX: Final = 255
 GROUP_ROWS_SUPPORTED: Final = 10_000  # not enforced; `dynamo doctor` reports larger groups
-IN_USE: Final[bytes] = b"groups"  # a key in META
 
 
 class Parts(NamedTuple):
@@ -114,14 +110,3 @@ def label(full: bytes) -> str:
 def bucket_prefix(full: bytes) -> bytes:
     """Return what a valid full key shares with its bucket's other plain, or grouped, keys."""
     return full[: 1 + (full[0] or 1 + full[1])]
-
-
-def mark_in_use(store: Store, turn: Turn) -> None:
-    """Record permanently that the ring has groups, at the latest in the batch of the first row.
-
-    Earlier releases would place grouped keys in the wrong partition. The mark therefore raises the
-    storage format and the version of peer frames, both of which they reject. It spreads by gossip.
-    """
-    if not turn.grouped:
-        turn.grouped = True
-        store.put(META, IN_USE, b"1")

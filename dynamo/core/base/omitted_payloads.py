@@ -1,8 +1,8 @@
 """Leaves out of a put's response the payloads that its client does not need.
 
 A CONFLICT has only the start of each payload if the client just counts the values. Clients say so
-in `Put.omit`. Those before 0.9.0 cannot, but none of them uses the only value that a plain put or
-an unconditional delete is about to replace.
+in `Put.omit`. No client uses the only value that a plain put or an unconditional delete is about
+to replace.
 
 A PUT_OK lists all siblings, which are often equal because many workers have filled one missing key.
 A client that asks for it gets each distinct payload once, and restores the others on arrival.

@@ -30,7 +30,7 @@ class ReplicateOk(Message, tag=33):
     status: int  # STORED, or why not
     seen: int
     obj: bytes  # the stored object; b"" if it equals the one sent
-    ahead: int = 0  # 1: `obj` has newer values, rather than those of a fork; 0 before 0.7.0
+    ahead: int = 0  # 1: `obj` has newer values, rather than those of a fork
 
 
 # The fields of a `Replicate` that differ within a batch: req, key, ver, phase, actor, dead and obj.
@@ -40,7 +40,7 @@ BatchRow = tuple[int, _FullKey, int, int, bytes, list[_PutId], bytes]
 
 
 class ReplicateBatch(Request, tag=98):
-    """Stands for one REPLICATE per row (see `batch_messages`). Unknown before 0.8.0."""
+    """Stands for one REPLICATE per row (see `batch_messages`)."""
 
     rows: list[BatchRow]
 
@@ -72,7 +72,7 @@ class AskId(Request, tag=36):
     ver: int
     phase: int
     put_id: bytes
-    failback_ms: int = 0  # the rest of the sender's failback (see `failback`); ignored before 0.6.0
+    failback_ms: int = 0  # the rest of the sender's failback (see `failback`)
 
 
 class AskIdUnlessSame(AskId, tag=97):
@@ -90,8 +90,8 @@ class IdIs(Message, tag=37):
     req: int
     known: int
     obj: bytes
-    status: int = 0  # 0 before 0.6.0
-    counts: int = 1  # 1: the sender is a synced replica (R4); assumed before 0.6.0
+    status: int = 0
+    counts: int = 1  # 1: the sender is a synced replica (R4)
 
 
 class WithRegister(Message):
@@ -150,7 +150,7 @@ class ChunkOk(Message, tag=96):
 
 
 class Ping(Message, tag=41):
-    """A probe. Nodes before 0.6.0 ignore the fields after `seq` (see `outliers`)."""
+    """A probe. For the fields after `seq`, see `outliers`."""
 
     seq: int  # negative in a round of outlier detection
     slow: dict[str, tuple[str, int]] = {}  # the nodes that the sender considers slow, and why
@@ -163,9 +163,9 @@ class Pong(Message, tag=42):
     wall_ms: int = 0  # 0 if the sender does not report its clock
     slow: dict[str, tuple[str, int]] = {}  # as in `Ping`
     speed: tuple[int, int, int] = (0, 0, 0)  # see `speed`
-    has_hints: bool = False  # for any node (see `put_ids`); False before 0.8.0
-    median_ms: int = 0  # see `RingTime.median`; 0 before 0.8.0
-    only_for_others: bool = False  # none of its hints is for the receiver; False before 0.9.0
+    has_hints: bool = False  # for any node (see `put_ids`)
+    median_ms: int = 0  # see `RingTime.median`
+    only_for_others: bool = False  # none of its hints is for the receiver
 
 
 class Busy(Message, tag=94):
@@ -240,16 +240,16 @@ class RootsAre(Message, tag=44):
     ballots: list[Any]
     dead: list[Any]  # [[arc, [put id, ...]], ...]: superseded puts, for roots with a 1
     unknown: list[Any]  # [arc, ...] whose trees are being rebuilt: neither equal nor different
-    # [[arc, coverage], ...] for those that are not intact (see `coverage`); None before 0.7.0.
+    # [[arc, coverage], ...] for those that are not intact (see `coverage`).
     coverage: list[Any] | None = None
-    # [[arc, freshness], ...] for those that are not current (see `trust`); None before 0.8.0.
+    # [[arc, freshness], ...] for those that are not current (see `trust`).
     outdated: list[Any] | None = None
 
 
 class Parents(Request, tag=72):
     arc: int
     parents: bytes  # 64 hashes of 8 bytes; see `trees`
-    may_wait: bool = False  # the receiver may defer it; ignored before 0.6.0
+    may_wait: bool = False  # the receiver may defer it
 
 
 class Leaves(Message, tag=73):
@@ -268,7 +268,7 @@ class Keys(Request, tag=45):
     end: bytes
     rows: list[Any]  # [[storage_key, digest], ...]
     spans: list[Any]  # [[start storage_key, exclusive end], ...]: the ranges to compare
-    page_bytes: int = 0  # the size of the response, if not the largest; ignored before 0.6.0
+    page_bytes: int = 0  # the size of the response, if not the largest
 
 
 class KeysAre(Message, tag=46):
@@ -330,8 +330,8 @@ class Items(Message, tag=49):
     items: list[Any]  # [[key, item], ...]
     buckets: list[Any]  # [[bucket, hash], ...]
     level: int = 0
-    grouped: int = 0  # 1: the ring has groups (see `groups.mark_in_use`)
-    purged_ms: int = 0  # the wall-clock time of the latest purge (see `marks`); 0 before 0.7.0
+    grouped: int = 0  # unused
+    purged_ms: int = 0  # the wall-clock time of the latest purge (see `marks`)
 
 
 class Origin(Message, tag=88):
@@ -474,11 +474,11 @@ class AskDeleted(Request, tag=75):
 
 
 class DeletedAre(Message, tag=76):
-    """The response to ASK_DELETED, or to the handover of a removed node of an earlier release."""
+    """The response to ASK_DELETED."""
 
     req: int
     arc: int
-    knows: int  # always 0: to those releases, the sender cannot tell which keys were deleted
+    knows: int  # unused
     mark: int  # the partition's latest collection mark
     rows: list[Any]  # [[storage_key, 0, clock without payloads, b""], ...]
     superseded: list[Any] = []  # those of the requested `ids` that have been superseded

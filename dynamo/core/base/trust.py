@@ -27,7 +27,7 @@ from dynamo.core.base.turn import Turn
 _SYNCED_KEY = b"synced"  # in META: a bitmap, with partition 0 in the lowest bit of the first byte
 _OUTDATED_KEY = b"outdated"  # in META: each partition's `freshness`, unless all are CURRENT
 
-# The freshness of a replica, as it is stored and sent. Releases before 0.8.0 count as CURRENT.
+# The freshness of a replica, as it is stored and sent.
 CURRENT, WAS_OUTDATED, IS_OUTDATED = range(3)
 
 
@@ -153,7 +153,7 @@ class DiskTrust:
         unsynced = {code: state for state, code in _FRESHNESS.items()}
         for x in range(partitions):
             if self._synced[x >> 3] >> (x & 7) & 1:
-                self._set(x, _SYNCED)  # an earlier release may have synced it since
+                self._set(x, _SYNCED)  # a release before 0.8.0 may have synced it since
             else:
                 self._set(x, unsynced.get(self._freshness[x], Partition.UNSYNCED))
 

@@ -23,10 +23,8 @@ class Turn:
         self.is_paused = False  # the disk has no space at all (see `write_pause`)
         self.offers_inbox = False  # the server may hold the remaining messages (see `prefetch`)
         self.wrote = False  # a row was written in this step
-        self.grouped = False  # the ring has stored a grouped key (see `groups.mark_in_use`)
-        self.has_sites = (
-            False  # the ring uses sites or has changed N (see `ClusterState.use_sites`)
-        )
+        # The ring uses sites or has changed N (see `ClusterState.use_sites`).
+        self.has_sites = False
 
     @property
     def awaits_snapshot(self) -> bool:

@@ -290,8 +290,7 @@ class ClusterState:
     def use_sites(self) -> None:
         """Record permanently that the ring uses sites or has changed its replication factor.
 
-        Earlier releases would miscount its replicas. The mark therefore raises the storage format
-        and the version of peer frames, both of which they reject. It spreads with every frame.
+        The mark spreads with every frame.
         """
         if not self.turn.has_sites:
             self.turn.has_sites = True
@@ -532,7 +531,7 @@ class ClusterState:
         """Resolve two orders of the first table, and return whether that was necessary.
 
         An initial member that starts with an empty disk computes the first table again, and
-        releases before 0.4.0 order it differently. Merging the two by tie-breaker would change
+        a ring from before 0.4.0 has another order. Merging the two by tie-breaker would change
         primaries without changing the ring version, so clients would disagree indefinitely.
         Instead, the older order is reissued in phase DONE, which supersedes both. This needs no
         vote: the replicas are the same, and every proposal has a higher version.

@@ -32,7 +32,7 @@ def effective(config: Config) -> dict[str, int]:
 
 
 def shared(config: Config) -> list[int | str]:
-    """Return the settings as nodes compare them. Earlier releases have no `first_site`."""
+    """Return the settings as nodes compare them. A default `first_site` is omitted."""
     named = [config.first_site] if config.first_site != DEFAULT_SITE else []
     return [*effective(config).values(), *named]
 

@@ -100,7 +100,7 @@ class DesiredStatus(NamedTuple):
 
     @property
     def fields(self) -> tuple[Any, ...]:
-        """The fields to store and send. In the first site, they are those of earlier releases."""
+        """The fields to store and send. The first site is omitted."""
         return self if self.site else self[:4]
 
     @property

@@ -1,7 +1,7 @@
 """Remembers how each node was started, so that operators can be advised while it is down.
 
 GOSSIP and BUCKETS carry the sender's description of its process (see `net/launch`). It is only text
-here, and is not forwarded. Releases before 0.7.0 and simulated nodes send none.
+here, and is not forwarded. Simulated nodes send none.
 """
 
 from __future__ import annotations

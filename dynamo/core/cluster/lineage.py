@@ -10,7 +10,7 @@ an ORIGIN message:
                 the disk has never been one
     sites       whether the ring uses sites, which a node must know before it counts any replicas
 
-ORIGIN is omitted if it equals `PLAIN`, which is also what it means for earlier releases.
+ORIGIN is omitted if it equals `PLAIN`.
 
 A disk id starts with the time of its creation. That affects only how another ring is reported (see
 `Lineage.survivors`).
@@ -165,7 +165,6 @@ class Lineage:
 
     def unknown_members(self, now_ms: int) -> list[str]:
         """Return the members that have recently contacted this node, but are not in its state."""
-        # Before release 0.4.0, a node that has yet to join also looks like a member.
         known = {*self._cluster.desired_statuses, *self._cluster.boots} if self._unknown else ()
         recent = [name for name, at_ms in self._unknown.items() if now_ms - at_ms < FOREIGN_MS]
         return sorted(name for name in recent if name not in known)

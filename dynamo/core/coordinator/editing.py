@@ -1,12 +1,11 @@
 """Applies edits: cache increments and web session saves, which many callers make on one key.
 
 As a read-modify-write in the client, each would conflict with all the others. The coordinator
-instead changes its own row and replicates an ordinary value, which every release can read. The
-response carries that value. Nothing is unpickled: see `values.edits`.
+instead changes its own row and replicates an ordinary value. The response carries that
+value. Nothing is unpickled: see `values.edits`.
 
-An edit is sent with UPDATE and EDIT, so that earlier releases reject it as an unknown CRDT update.
-It is also rejected if the row does not hold a suitable value. In both cases the client reads and
-writes the value itself.
+An edit is sent with UPDATE and EDIT. It is rejected if the row does not hold a suitable value, and
+the client then reads and writes the value itself.
 
 Unlike a counter's increment, an edit is retried on other nodes. Merging a session's fields is
 idempotent, and a cache may miscount during failures.

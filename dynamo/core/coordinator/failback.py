@@ -13,9 +13,8 @@ For `FAILBACK_MS` after a restart, a primary a and its substitute b therefore do
     b -> a       FORWARD     if so; otherwise b coordinates again
 
 b asks first because the outcome of a FORWARD to a stopped node is unknown, and such a put becomes a
-sibling. a stops asking a replica that has not substituted for any node. Nodes before 0.6.0 return
-their rows but do not forward. Only the absence of siblings depends on this module, and no value is
-lost without it.
+sibling. a stops asking a replica that has not substituted for any node. Only the absence of
+siblings depends on this module, and no value is lost without it.
 """
 
 from __future__ import annotations

@@ -681,6 +681,7 @@ class Reads:
             dots=dvv.dots_of(op.result, visible) if op.flags & m.WITH_DOTS else None,
             written_ms=dvv.written_ms(visible[0]) if visible else 0,
             last_write_wins=op.last_write_wins,
+            expiry_origin=0,
         )
         if visible and visible[0][dvv.EXPIRES_MS]:
             reply.expiry_origin = self._visibility.expiry_origin(op.key, visible)

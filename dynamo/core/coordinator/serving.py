@@ -105,7 +105,7 @@ class Serving:
             result, seen = replica.accept(partition, storage_key, obj, superseded, message.actor)
             if not counts and req:
                 replica.hinted_ms = self._turn.now_ms
-                replica.ids.extend_retention()  # a node before 0.8.0 does not report its hints
+                replica.ids.extend_retention()  # the sender's PONG may not have reported it yet
         if message.durable and status == STORED and not self.store.slow_syncs:
             self._turn.sync = True
         if req:
@@ -210,6 +210,7 @@ class Serving:
             part=local.epoch * 256 + needed,
             check=record[:CHECKSUM_BYTES],
             last_write_wins=False,
+            expiry_origin=0,
         )
         if not request.flags & BRIEF:
             self._add_values(response, request, dvv.decode(record[CHECKSUM_BYTES:]))

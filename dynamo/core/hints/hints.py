@@ -290,7 +290,6 @@ class Hints:
         before = self.row(storage_key)
         self._put(storage_key, row, before)
         if groups.is_grouped(full_key_of(storage_key)):
-            groups.mark_in_use(self._store, self._replica.turn)
             self._replica.deleted_spans.on_write(storage_key)
         self._replica.trust.has_new_data = self._replica.turn.wrote = True
         for hint_target in row.hint_targets:
@@ -489,7 +488,7 @@ class Hints:
     def _count_row(self, storage_key: bytes, row: HintRow) -> None:
         """Index a stored hint that the count has reached."""
         self._index(storage_key, row)
-        # An older release may have written it.
+        # Hints from before 0.7.0 have no entry.
         self._replica.expiry_index.update_hint(storage_key, b"", row.obj)
         self._count_found(len(row.hint_targets))
 

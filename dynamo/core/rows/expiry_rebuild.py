@@ -1,32 +1,29 @@
 """Builds, verifies and counts the expiry index in the background.
 
 The index is known to be complete only if the previous run maintained it, and the store has not been
-restored, repaired or converted since. Each run therefore records its boot number, which older
-releases raise as well, and the partitions that are still incomplete.
+restored, repaired or converted since. Each run therefore records its boot number, and the
+partitions that are still incomplete.
 
 An incomplete partition is checked in two passes. The first adds the entries that rows lack. The
 second removes the entries that lack a row, and reads only the rows of entries that the first has
 not verified. In the meantime, some rows may wait for their purge (Y7). The scrub makes the first
 pass over every partition, with the rows that it reads anyway (`verify`).
-
-Releases up to 0.6.0 have another index. Without its `INDEX_COMPLETE` row they rebuild it, so the
-store can still be downgraded.
 """
 
 from __future__ import annotations
 
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.read_ahead import ReadAhead
-from dynamo.core.base.spaces import DUE, EXPIRY, META, OBJECTS
+from dynamo.core.base.spaces import DUE, META, OBJECTS
 from dynamo.core.base.store import Row
 from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.cluster import ring
+from dynamo.core.rows import old_formats
 from dynamo.core.rows.expiry_index import SEEK_COST_ROWS, row_entry_range, row_of_entry
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
-INDEX_COMPLETE = b"fading"  # in META, while the index of an older release is complete
 STATE = b"expiry index"  # in META: the boot u64, and a bit for each incomplete partition
 
 # The size of a slice, and the pause after it. The pause is longer while there are client requests.
@@ -41,7 +38,7 @@ class ExpiryRebuilder:
 
     def __init__(self, context: NodeContext) -> None:
         self._config = context.config
-        self._store = store = context.store
+        self._store = context.store
         self._turn = context.turn
         self.stats = context.stats
         self.events = context.events
@@ -52,8 +49,6 @@ class ExpiryRebuilder:
         self._slice_ms = self._count_ms = 0  # when each is next due
         self._size = 0  # the bytes read in this slice
         self._index.lose(self._incomplete_partitions())
-        if store.get(META, INDEX_COMPLETE) is not None:
-            store.delete(META, INDEX_COMPLETE)
         self._save()
 
     def _incomplete_partitions(self) -> list[int]:
@@ -63,8 +58,8 @@ class ExpiryRebuilder:
         if is_maintained and not (store.unclean or store.undeleted):
             mask = int.from_bytes(state[8:], "big")
             return [partition for partition in partitions if mask >> partition & 1]
-        has_rows = any(store.keys(x, b"", b"\xff" * 3, 1) for x in (OBJECTS, EXPIRY, DUE))
-        return list(partitions) if has_rows else []
+        has_rows = any(store.keys(x, b"", b"\xff" * 3, 1) for x in (OBJECTS, DUE))
+        return list(partitions) if has_rows or old_formats.has_expiry_index(store) else []
 
     def _state(self) -> tuple[int, int]:
         return self._replica.identity.boot, len(self._index.incomplete)
@@ -158,8 +153,7 @@ class ExpiryRebuilder:
                 return rows
         del index.rows_to_check[partition]
         index.entries_to_check[partition] = b""
-        if self._store.keys(EXPIRY, low, end, 1):
-            self._store.delete_range(EXPIRY, low, end)
+        old_formats.delete_expiry_index(self._store, partition)
         if index.incomplete.pop(partition, self) is None:
             self._save()
         return rows

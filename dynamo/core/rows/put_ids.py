@@ -6,8 +6,7 @@ hints, nor until the anti-entropy that follows has ended.
 
 Beyond `ids_max`, the oldest ids are evicted, but those of resent puts last: only these puts can
 have a second dot. A resent put is recorded by its *marker*, a second id that is derived from its
-own and belongs to no put. Markers are stored, replicated and counted like superseded ids, so nodes
-before 0.8.0 keep them and pass them on without knowing their meaning.
+own and belongs to no put. Markers are stored, replicated and counted like superseded ids.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ PURGED_MAX = 50_000  # records of purged actors
 REAPPEARED_MAX = 50_000  # local actors that have reappeared in a row and have not been resumed
 UNKNOWN = 0  # the final counter of an actor that must not be resumed
 
-# Keys in META. Releases before 0.5.0 read only the first, and never continue its actors.
+# Keys in META
 REAPPEARED_PREFIX = b"buried/"  # actor in `reappeared` -> b"1" and its final counter
 _PURGED = b"purged/"  # purged actor -> _RECORD
 _OVERFLOWED = b"purged overflow"
@@ -38,6 +38,11 @@ _NO_KEY = bytes(8)
 
 def _hash(storage_key: bytes) -> bytes:
     return digest(storage_key)[:8]
+
+
+def store_unknown(store: Store, actor: bytes) -> None:
+    """Record a purged actor that must not be resumed, before `RetiredActors` loads the records."""
+    store.put(META, _PURGED + actor, _RECORD.pack(UNKNOWN, _NO_KEY))
 
 
 class RetiredActors:
@@ -51,15 +56,8 @@ class RetiredActors:
         self.overflowed = store.get(META, _OVERFLOWED) is not None  # a record has been dropped
         for key, record in store.scan(META, _PURGED, _PURGED + b"\xff" * 13):
             self._index(key[len(_PURGED) :], record)
-        for key, record in list(
-            store.scan(META, REAPPEARED_PREFIX, REAPPEARED_PREFIX + b"\xff" * 13)
-        ):
-            actor = key[len(REAPPEARED_PREFIX) :]
-            if record:
-                self.reappeared[actor] = int.from_bytes(record[1:], "big")
-            else:  # purged by a release before 0.5.0
-                store.delete(META, key)
-                self._record(actor, UNKNOWN, _NO_KEY)
+        for key, record in store.scan(META, REAPPEARED_PREFIX, REAPPEARED_PREFIX + b"\xff" * 13):
+            self.reappeared[key[len(REAPPEARED_PREFIX) :]] = int.from_bytes(record[1:], "big")
 
     def __len__(self) -> int:
         return len(self._purged) + len(self.reappeared)

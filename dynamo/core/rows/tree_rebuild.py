@@ -16,9 +16,8 @@ The scrub verifies a tree by building another from the rows that it reads (`veri
 used until the new one is complete. A mismatch means corruption or a bug. It is counted as
 `trees_wrong`, and the new tree is used.
 
-Bucket summaries and conflict counts are saved after BOOT_KEY, where releases up to 0.6.0 delete
-them unread. Each names the root of its tree. A tree that is loaded without them is used, and
-rebuilt to gain them.
+Bucket summaries and conflict counts are saved after BOOT_KEY. Each names the root of its tree. A
+tree that is loaded without them is used, and rebuilt to gain them.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ PROBE_BYTES = 16 << 20  # of rows read at startup to find the empty partitions
 BOOT_KEY = b"\xff\xff\xff"  # the boot that saved the trees; sorts after all partitions
 CONFLICTS_PREFIX = BOOT_KEY + b"\xff\xff\xff"  # sorts after all bucket summaries
 BOOT_BYTES = 8
-PARTIAL = b"partial"  # follows the boot if some trees are missing; earlier releases then load none
+PARTIAL = b"partial"  # follows the boot if some trees are missing
 ROOT_BYTES = 8
 
 

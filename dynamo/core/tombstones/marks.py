@@ -99,7 +99,7 @@ class SweepMarks:
         self._lowest = 0 if context.store.get(META, SKIPPED) is None else GROWN
         if context.store.undeleted:
             self._forget_all()
-        # Earlier releases did not record the collections from before this disk's first sweep.
+        # An old store has no record of the collections from before its first sweep.
         for partition in list(self._cluster.newly_collected):
             if partition not in self._swept and collected(self._cluster, partition) <= self._base:
                 del self._cluster.newly_collected[partition]

@@ -497,7 +497,7 @@ def _plain_ids(clock: dvv.Clock) -> list[bytes]:
 def _would_remove_value(mine: dvv.Clock, theirs: dvv.Clock, wall_ms: int) -> bool:
     """Whether a replica has a live value that a row supersedes, or that is older than the row."""
     values = dvv.values_of(theirs)
-    if not values:  # a replica of an earlier release returns only its version vector
+    if not values:  # only its version vector is known
         return True
     unknown = dvv.ids_of(without_covered(theirs, mine))
     latest_ms = max(map(written_ms, dvv.values_of(mine)), default=0)

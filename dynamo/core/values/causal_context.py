@@ -24,8 +24,7 @@ tag. If such a state does not store the addition, it was removed, and so is the 
     B  {eve: (b,1,t)}, resent t     removes eve     {}, resent t
     merged                                          {}, resent t
 
-Releases before 0.8.0 can read all of this. They drop gaps, and keep the other entries without
-using them, so their merges give the results that they always gave.
+States that were stored before 0.8.0 have none of these entries.
 """
 
 from __future__ import annotations

@@ -7,8 +7,7 @@ contain dots that the receiver has not seen, so only the tag distinguishes it fr
 forged `(actor, 2^62)` would supersede unread writes (D4). Including the key prevents a context from
 being used for another key.
 
-A client cannot merge two contexts, so it sends them *joined* to replace what either covers. Nodes
-before 0.10.0 reject that form as a bad context.
+A client cannot merge two contexts, so it sends them *joined* to replace what either covers.
 
     joined = 0x02 | msgpack [token, token, ...]
 """

@@ -78,11 +78,11 @@ class ValueBuilder(Protocol):
 TOMBSTONE = 1
 CRDT = 2  # the payload is a CRDT state (see `crdt`)
 UNREAD = 4  # written as a sibling by a client that had not read the existing siblings
-PLAIN = 8  # not based on a read of the key; nodes before 0.4.0 store the flag and ignore it
-DEFAULT_TTL = 16  # the expiry is from the bucket's default TTL; ignored before 0.5.0
-KNOWN_TTL = 32  # DEFAULT_TTL, set or not, was not inferred from the expiry; ignored before 0.6.0
-RELEASED = 64  # a tombstone that was an expired value; not written while a member is before 0.7.0
-WRITTEN_SHIFT = 16  # the flags from this bit on hold `written_ms`; 0 while a member is before 0.8.0
+PLAIN = 8  # not based on a read of the key
+DEFAULT_TTL = 16  # the expiry is from the bucket's default TTL
+KNOWN_TTL = 32  # DEFAULT_TTL, set or not, was not inferred from the expiry
+RELEASED = 64  # a tombstone that was an expired value
+WRITTEN_SHIFT = 16  # the flags from this bit on hold `written_ms`, or 0
 ACTOR_BYTES = 12
 COUNTER_MAX = 1 << 62
 

@@ -10,14 +10,14 @@ INTEGER_BYTES = 8
 INTEGER_MAX = (1 << 63) - 1
 
 
-# The tags must differ from the CRDT types, so that nodes before 0.5.0 reject these payloads.
+# The tags must differ from the CRDT types.
 class Increment(msgspec.Struct, array_like=True, tag=101):
     """Add `delta` to a value that is `prefix`, a signed little-endian integer, and `suffix`."""
 
     prefix: bytes
     suffix: bytes
     delta: int
-    to_greatest: bool = False  # of the siblings, instead of the newest; ignored before 0.7.0
+    to_greatest: bool = False  # of the siblings, instead of the newest
 
 
 class SessionChange(msgspec.Struct, array_like=True, tag=102):

@@ -5,7 +5,7 @@ therefore record the origin of its expiry:
 
     KNOWN_TTL                the client's own TTL, even if it equals the default
     KNOWN_TTL | DEFAULT_TTL  the default
-    no KNOWN_TTL             from a node before 0.6.0. A TTL that equals the default counts as it
+    no KNOWN_TTL             stored before 0.6.0. A TTL that equals the default counts as it
 
 The values that a client has read may be replaced or purged before its rewrite arrives. A response
 therefore reports the origin of their expiry. Unless it is the default, the client sends that time.

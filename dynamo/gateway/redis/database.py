@@ -222,9 +222,7 @@ def _apply(
             except ReplyError as error:
                 reply = error
             replies.append(reply)
-        # Nodes before 0.8.0 do not report the bucket's mode.
-        is_ordered = read.last_write_wins is not False
-        needs_tombstone = item is None and is_ordered and any(x.deletes for x in updates)
+        needs_tombstone = item is None and read.last_write_wins and any(x.deletes for x in updates)
         if item is stored and not needs_tombstone:
             return None
         params = _put_params(calls, item).with_flags(m.RESERVE)

@@ -1,0 +1,117 @@
+"""Keeps writes away from nodes before 0.10.0, which would ignore some of their conditions.
+
+A write waits until there is evidence for the release of its node:
+
+    evidence                                          `NodeState.release`
+    the node's own RING response has `older`          SUPPORTED
+    another node's has it, and omits this node there  REPORTED, which is enough too
+    another node's lists it in `locked_out`           UNSUPPORTED
+    its response to a get has `expiry_origin`         SUPPORTED, and otherwise UNSUPPORTED
+
+A ring of this release thus needs no additional request, except after a broken connection. The get
+is needed because 0.9.0 and 0.10.0 send the same RING response, and a status needs another role.
+
+An unsupported node is avoided. A write fails only if it has no other node to use.
+"""
+
+from __future__ import annotations
+
+from dynamo.client.protocol import outcomes
+from dynamo.client.protocol.discovery import RingDiscovery
+from dynamo.client.protocol.op import (
+    CLIENT,
+    DISCONNECTED,
+    REPORTED,
+    SUPPORTED,
+    UNKNOWN,
+    UNREPORTED,
+    UNSUPPORTED,
+    NodeState,
+    Op,
+)
+from dynamo.client.protocol.operations import OperationTable
+from dynamo.client.protocol.outbox import Outbox
+from dynamo.client.protocol.params import GetParams
+from dynamo.client.protocol.wheel import TimerQueue
+from dynamo.core.base import groups
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.ring import partition_of
+
+_CHECK_PARAMS = GetParams(r=1, flags=m.DIRECT | m.BRIEF)
+
+
+class NodeReleases:
+    """Collects the evidence, and holds the writes that need more."""
+
+    def __init__(
+        self,
+        operations: OperationTable,
+        discovery: RingDiscovery,
+        outbox: Outbox,
+        timers: TimerQueue,
+    ) -> None:
+        self._operations = operations
+        self._discovery = discovery
+        self._outbox = outbox
+        self._timers = timers
+
+    def hold(self, now_ms: int, op: Op, node: NodeState) -> bool:
+        """Check a node's release for a write, or fail it. Return False if a check timed out."""
+        if node.release == UNSUPPORTED:
+            self._operations.end(now_ms, op, error=outcomes.unsupported(op, node))
+            return True
+        has_via = bool(self._discovery.via)
+        wait_ms = node.attempt_timeout_ms(op.deadline_ms - op.started_ms, op.tries, has_via)
+        if 0 <= node.checked_ms <= now_ms - wait_ms:
+            node.checked_ms = -1
+            if not node.avoided:
+                node.silent(now_ms)
+                return False
+        if node.release != DISCONNECTED:
+            read = Op(m.Get, self._local_key(op, node), op.deadline_ms, _CHECK_PARAMS)
+            self._outbox.add_check(read, op, node)
+        elif node.checked_ms < 0:
+            self._discovery.probe(now_ms, node)
+        if node.checked_ms < 0:
+            node.checked_ms = now_ms
+        op.note(now_ms, CLIENT, f"checks the release of {node.shown}")
+        op.blocked_on = node
+        node.blocked_ops[op] = None
+        self._timers.add(op, min(node.checked_ms + wait_ms, op.deadline_ms))
+        return True
+
+    def _local_key(self, op: Op, node: NodeState) -> bytes:
+        """Return a key that the writer may read, and that the node can read without its peers."""
+        ring, key = self._discovery.ring, groups.as_plain(op.key)
+        assert ring is not None, "operations wait until the ring is known"
+        longer = (key + bytes([x]) for x in range(256) if len(key) < ring.key_bytes_max)
+        for candidate in key, *longer:
+            replicas = ring.owners[partition_of(candidate, ring.partitions)]
+            if any(replica.name == node.name for replica in replicas):
+                return candidate
+        return key
+
+    def on_read(self, now_ms: int, node: NodeState, response: m.GetOk) -> list[Op]:
+        """Process the response to a check. Return the operations to route again."""
+        return node.set_release(
+            now_ms, UNSUPPORTED if response.expiry_origin is None else SUPPORTED
+        )
+
+    def on_ring(self, now_ms: int, node: NodeState, response: m.Message) -> list[Op]:
+        """Process the response to a RING request. Return the operations to route again."""
+        if not isinstance(response, m.RingIs) or response.older is None:
+            is_outdated = node.release in (DISCONNECTED, REPORTED)
+            return node.set_release(now_ms, UNREPORTED) if is_outdated else []
+        ops = node.set_release(now_ms, SUPPORTED)
+        members = {} if self._discovery.ring is None else self._discovery.ring.by_name
+        listed = [x[0] for x in response.members if isinstance(x, list | tuple) and x]
+        for name, member in members.items():
+            if member.release == SUPPORTED:
+                continue
+            if name in response.locked_out:
+                ops += member.set_release(now_ms, UNSUPPORTED)
+            elif name in response.older or member.release == UNSUPPORTED:
+                ops += member.set_release(now_ms, UNREPORTED)
+            elif member.release == UNKNOWN and name in listed:
+                ops += member.set_release(now_ms, REPORTED)
+        return ops
