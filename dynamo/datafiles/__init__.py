@@ -1,4 +1,4 @@
-"""Streaming readers for JSON Lines, JSON arrays, CSV and TSV, plain or gzipped.
+"""Streaming readers for JSON Lines, JSON arrays, CSV and TSV, plain or compressed.
 
     with open_records("cities.csv.gz", ReadOptions(key=("geonameid",))) as records:
         for row in records:

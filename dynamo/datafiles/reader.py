@@ -24,6 +24,7 @@ from dynamo.datafiles.source import TextSource
 from dynamo.datafiles.wrappers import Wrapper, find_wrapper
 
 SAMPLE_LINES = 20
+_COMPRESSED = r"(\.(gz|bz2|xz|zst))?"
 _STARTS_AS_JSON = re.compile(r'\{\s*(["}]|$)|\[\s*([{\["\]]|$)')
 _IN_CELL = rf"[^{DELIMITERS}\r\n]"
 _QUOTED_CELL = rf'(?<!{_IN_CELL}) *"(?>(?:[^"]+|"")*)(?:" *(?!{_IN_CELL})|\Z)'  # or its start
@@ -117,14 +118,14 @@ def _detect(head: str, name: str, options: ReadOptions) -> str:
         # whose first line is cut off.
         is_long = len(lines) > 1 and is_truncated(head) and (len(lines) > 2 or find_wrapper(head))
         return "json" if indented or is_long or end > len(first) else "jsonl"
-    if not head or objects or re.search(r"\.(nd)?jsonl?(\.gz)?$", name, re.IGNORECASE):
+    if not head or objects or re.search(rf"\.(nd)?jsonl?{_COMPRESSED}$", name, re.IGNORECASE):
         return "jsonl"
     return "csv"
 
 
 def _is_table(lines: list[str], json_end: int, name: str, options: ReadOptions) -> bool:
     """Whether a file's name, options or header show that it is CSV, whatever its cells contain."""
-    is_named = re.search(r"\.[ct]sv(\.gz)?$", name, re.IGNORECASE)
+    is_named = re.search(rf"\.[ct]sv{_COMPRESSED}$", name, re.IGNORECASE)
     declared = bool(options.columns or options.escapes or is_named)
     if _STARTS_AS_JSON.match(lines[0]):
         return declared and 0 < json_end < len(lines[0]) and lines[0][json_end] in DELIMITERS

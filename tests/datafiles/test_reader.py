@@ -70,7 +70,7 @@ def test_a_code_page_is_reported_and_can_be_specified():
     ("data", "message"),
     [
         (b"PK\x03\x04", "Excel workbook"),
-        (gzip.compress(CSV.encode(), mtime=0)[:-9], "gzip data is truncated"),
+        (gzip.compress(CSV.encode(), mtime=0)[:-9], "compressed data is truncated"),
         (CSV.encode("utf-16")[:-1], "truncated or is not UTF-16"),
         ('[{"a":1},\n{"a":2}', "line 2: .*truncated"),
         ('[{"a":1}\n\n{"a":2}]', "line 3: .*comma"),
@@ -115,6 +115,9 @@ def test_json_in_a_quoted_cell_does_not_make_a_file_json(cell, delimiter):
         ("{a},b\n1,2\n", "", {"key": ("b",)}, [{"{a}": "1", "b": "2"}]),
         ("[2024]\na,b\n1,2\n", "", {"key": ("a",)}, [{"a": "1", "b": "2"}]),
         ("{draft}\na,b\n1,2\n", "f.csv.gz", {}, [{"a": "1", "b": "2"}]),
+        ("{draft}\na,b\n1,2\n", "f.csv.zst", {}, [{"a": "1", "b": "2"}]),
+        ("a\n{}\n", "f.tsv.BZ2", {}, [{"a": "{}"}]),
+        ("1\n2\n", "f.jsonl.xz", {}, [1, 2]),
         ("{}\t1\n", "", {"columns": ("a", "b")}, [{"a": "{}", "b": "1"}]),
         ('{"a":["x","a","y"]}\n', "f.csv", {"key": ("a",)}, [{"a": ["x", "a", "y"]}]),
         ('[\n{"a":1}]', "f.csv", {}, [{"a": 1}]),

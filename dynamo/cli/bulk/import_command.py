@@ -130,9 +130,10 @@ def import_(
 ) -> int:
     """Import JSON Lines, a JSON array, CSV or TSV from FILE, or from stdin if FILE is -.
 
-    Recognises gzip, and the output of `dynamo export`, mongoexport, DynamoDB and redis-dump. Other
-    records need --key, or fields named "key" and "value". A record replaces the key's value. An
-    interrupted import can safely be rerun. If any record is skipped, reports why and exits with 1.
+    Recognises gzip, bzip2, xz and zstd, and the output of `dynamo export`, mongoexport, DynamoDB
+    and redis-dump. Other records need --key, or fields named "key" and "value". A record replaces
+    the key's value. An interrupted import can safely be rerun. If any record is skipped, reports
+    why and exits with 1.
 
     Lines from `dynamo export` never replace newer data: they become siblings of it, or are left out
     in a last-write-wins bucket. To undo writes, use `dynamo rollback`.
