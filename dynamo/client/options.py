@@ -22,6 +22,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.config import SITES_MAX, check_site_name
 from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
+from dynamo.core.base.durations import parse_duration
 from dynamo.core.base.messages import ALL, DEFAULT, QUORUM
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, full_key
 
@@ -34,7 +35,6 @@ DEFAULT_URL = f"dynamo://127.0.0.1:{DEFAULT_PORT}"
 Level = int | str
 Seconds = float | timedelta
 _LEVELS = {"one": 1, "quorum": QUORUM, "all": ALL}
-_UNITS_MS = {"us": 0.001, "ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000}
 _TTL_MS_MAX = 1 << 53
 
 
@@ -212,17 +212,15 @@ def _count_text(name: str, text: str) -> int:
 
 
 def _duration_text(name: str, text: str) -> int:
-    number = text.rstrip("abcdefghijklmnopqrstuvwxyz")
-    unit = text[len(number) :]
     try:
-        value = float(number)
+        seconds = parse_duration(text, needs_unit=True)
     except ValueError:
-        value = -1.0
-    if unit not in _UNITS_MS or not math.isfinite(value) or value <= 0:
         raise ConfigurationError(
-            f"{name}={text!r} is not a duration: use a number above 0 and a unit, such as 500ms"
-        )
-    return seconds_ms(name, value * _UNITS_MS[unit] / 1000)
+            f"{name}={text!r} is not a duration: use a number above 0 and a unit, such as 500ms. "
+            "The units are ms, s, m, h and d"
+        ) from None
+    # 9ms is 0.009000000000000001 seconds, which would be rounded up to 10 ms.
+    return seconds_ms(name, round(seconds, 9))
 
 
 # name -> (field of Options, parser for Python values, parser for URL text or None if keyword-only)

@@ -9,11 +9,11 @@ import re
 from typing import TYPE_CHECKING
 
 from dynamo.client.formatting import BASE64, INTEGER, TEXT, TIME, escaped
+from dynamo.core.base.durations import UNITS_S as UNITS_S
+from dynamo.core.base.durations import parse_duration as parse_duration
 
 if TYPE_CHECKING:
     from dynamo.core.base.sort_keys import SortKey
-
-UNITS_S = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 
 
 def parse_key(text: str) -> str | bytes:
@@ -47,16 +47,6 @@ def parse_sort_key(text: str) -> SortKey:
         f"{escaped(text)} is not an integer such as int:17, or a time with a zone such as "
         f"time:2026-12-01T09:30Z; to use it as a literal key, write text:{escaped(text)}"
     )
-
-
-def parse_duration(text: str) -> float:
-    """Parse a positive duration such as 2, 500ms or 1m, and return it in seconds."""
-    match = re.fullmatch(r"(\d+(?:\.\d+)?|\.\d+)([a-z]*)", text)
-    if not match or match[2] not in UNITS_S or float(match[1]) <= 0:
-        raise ValueError(
-            f"{text!r} is not a positive duration: use a value such as 2, 500ms, 2s or 1m"
-        )
-    return float(match[1]) * UNITS_S[match[2]]
 
 
 def parse_level(text: str) -> int | str:

@@ -28,7 +28,11 @@ def test_hosts_may_be_ipv6_in_brackets_and_buckets_are_unquoted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "ms"), [("1s", 1_000), ("500ms", 500), ("0.5s", 500), ("2m", 120_000), ("10us", 1)]
+    ("text", "ms"),
+    [
+        *(("1s", 1_000), ("500ms", 500), ("0.5s", 500), ("2m", 120_000), ("0.01ms", 1)),
+        *(("1h", 3_600_000), ("1d", 86_400_000), ("9ms", 9), ("1.1s", 1_100)),
+    ],
 )
 def test_durations_in_a_url_have_a_unit(text: str, ms: int) -> None:
     assert parse_url(f"dynamo://h?timeout={text}").timeout_ms == ms
@@ -59,6 +63,10 @@ def test_the_key_file_comes_from_keyword_url_or_environment_in_this_order() -> N
         ("dynamo://h?tiemout=1s", "did you mean 'timeout'"),
         ("dynamo://h?color=red", "unknown option 'color'. Options are: r, w"),
         ("dynamo://h?timeout=500", "a unit, such as 500ms"),
+        ("dynamo://h?wait=9", "a unit, such as 500ms"),
+        ("dynamo://h?timeout=10us", "a unit, such as 500ms"),
+        ("dynamo://h?timeout=0s", "above 0"),
+        ("dynamo://h?timeout=999999999999d", "exceeds the maximum"),
         ("dynamo://h?timeout=-1s", "above 0"),
         ("dynamo://h?timeout=nans", "above 0"),
         ("dynamo://h?r=0", "at least 1"),
