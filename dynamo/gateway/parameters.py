@@ -8,10 +8,11 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import datetime
 from typing import Any, NamedTuple
-from urllib.parse import unquote_to_bytes
+from urllib.parse import parse_qsl
 
-from dynamo.client.parsing import parse_duration, parse_level, parse_sites
+from dynamo.client.parsing import parse_level, parse_sites
 from dynamo.core.base import sort_keys
+from dynamo.core.base.durations import parse_duration
 from dynamo.core.base.sort_keys import SortKey
 from dynamo.gateway import limits
 from dynamo.web.responses import HttpError
@@ -156,12 +157,11 @@ def invalid(message: str) -> HttpError:
 def split_query(query: bytes) -> dict[str, bytes]:
     """Decode a query string once. Values stay bytes, because a key need not be UTF-8."""
     parameters: dict[str, bytes] = {}
-    for pair in filter(None, query.replace(b"+", b" ").split(b"&")):
-        raw, _, value = pair.partition(b"=")
-        name = unquote_to_bytes(raw).decode(errors="replace")
+    for raw, value in parse_qsl(query, keep_blank_values=True):
+        name = raw.decode(errors="replace")
         if name in parameters:
             raise invalid(f"the parameter {name!r:.40} is given twice")
-        parameters[name] = unquote_to_bytes(value)
+        parameters[name] = value
     return parameters
 
 
