@@ -48,6 +48,7 @@ _CODES: dict[type[BaseException], tuple[int, str]] = {
 _RING_IS = m.RingIs(
     req=0,
     cluster="fake",
+    older=[],
     version=1,
     n=len(NAMES),
     partitions=PARTITIONS,

@@ -78,7 +78,7 @@ class Network:
                 if address not in self.rings:
                     self.engine.unsent(self.now, address, messages)
                     continue
-                for frame in self.engine.frames(self.now, address, messages):
+                for frame in [self.engine.frame(self.now, messages)]:
                     self.frames += 1
                     self._serve(address, frame)
 

@@ -43,7 +43,9 @@ def ring_is(
         for partition in table
     )
     listed = [list(member) for member in members]
-    return m.RingIs(req, "fake", version, n, partitions, 2, 2, listed, packed, list(limits))
+    ring = m.RingIs(req, "fake", version, n, partitions, 2, 2, listed, packed, list(limits))
+    ring.older = []
+    return ring
 
 
 def failed(
