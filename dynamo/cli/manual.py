@@ -2,15 +2,12 @@
 
 A topic is a page's file name, such as `client`, optionally with its part (`internals/client`) and
 a section (`client#batches`). A topic is only compared with the known pages, never opened as a path.
-The pages and sections of earlier releases lead to their successors through `redirects.toml`.
 """
 
 from __future__ import annotations
 
 import math
 import re
-import tomllib
-from collections.abc import Collection
 from difflib import get_close_matches
 from functools import cache
 from itertools import takewhile
@@ -76,41 +73,16 @@ def sections(page: Path) -> list[Section]:
 
 def find_page(name: str) -> Path | None:
     """Return the page with this name, or the only guide with a word that starts with it."""
-    return _select(name, topics())
-
-
-def _select(name: str, pages: Collection[Path]) -> Path | None:
-    for page in pages:
+    for page in topics():
         if name in (page.stem, full_name(page)):
             return page
-    partial = [
-        page for page in pages if f"-{name}" in f"-{page.stem}" and page.parent.name != "internals"
-    ]
+    guides = [page for page in topics() if page.parent.name != "internals"]
+    partial = [page for page in guides if f"-{name}" in f"-{page.stem}"]
     return partial[0] if len(partial) == 1 else None
 
 
 def full_name(page: Path) -> str:
     return f"{page.parent.name}/{page.stem}"
-
-
-def redirects() -> dict[str, str]:
-    """Map each former `part/page` and `part/page#section` to the one that has replaced it."""
-    return tomllib.loads((DOCS / "redirects.toml").read_text("utf-8"))
-
-
-def locate(name: str, section: str) -> tuple[Path | None, str]:
-    """Return the page and the section that a topic leads to. The section may not exist."""
-    targets = redirects()
-    former_pages = [Path(old) for old in targets if "#" not in old]
-    page = find_page(name) or _select(name, former_pages)
-    if page is None:
-        return None, section
-    if target := targets.get(f"{full_name(page)}#{slug(section)}"):
-        name, _, section = target.partition("#")
-    elif target := targets.get(full_name(page)):
-        name, _, default_section = target.partition("#")
-        section = section or default_section
-    return find_page(name), section
 
 
 def read(topic: str) -> tuple[Path, str]:
@@ -119,7 +91,7 @@ def read(topic: str) -> tuple[Path, str]:
     name = re.sub(r"[\s_]+", "-", name.strip().lower()).removesuffix(".md").rstrip("/")
     if name in {page.parent.name for page in topics() if page.parent != DOCS}:
         name, wanted = "", name  # a part of the manual is a section of the index
-    page, wanted = locate(name or "index", wanted)
+    page = find_page(name or "index")
     if page is None:
         similar = get_close_matches(name.rpartition("/")[2], topics().values(), 2, 0.7)
         matches = [match.topic for match in search(topic.replace("-", " "))[:3]]

@@ -104,18 +104,18 @@ def test_rings_differ_only_if_that_is_known(other, differs):
 
 
 @pytest.mark.heavy
-def test_the_previous_release_exchanges_exports_with_this_one(prod):
+def test_an_export_that_does_not_name_its_ring_causes_no_warning(prod):
+    """0.9.0 wrote such exports."""
+
     def previous(line: str) -> str:
         command = [sys.executable, "-m", "dynamo", *line.split()]
-        env = releases.environment(releases.code_of("43e47f6c"))
+        env = releases.environment(releases.code_of(releases.RELEASES["0.9.0"]))
         return subprocess.check_output(command, env=env, text=True, stderr=subprocess.STDOUT)
 
-    succeed("export new.jsonl -b default --prefix p")
     previous("export previous.jsonl --yes")
-    for line in "import new.jsonl", "rollback new.jsonl --prefix p --delete-new --yes":
+    for line in "import previous.jsonl", "rollback previous.jsonl --prefix p --delete-new --yes":
         succeed("delete prod")
-        assert "Warning" not in previous(line)
-        assert "Warning" not in succeed(line.replace("new.jsonl", "previous.jsonl")).err
+        assert "Warning" not in succeed(line).err
         assert succeed("get prod").out == "1\n"
     assert "export_end" in (text := Path("previous.jsonl").read_text())
     assert '"ring"' not in text

@@ -16,9 +16,7 @@ from dynamo.cli import manual
 from dynamo.cli.common import exits, show
 from dynamo.cli.main import main
 from tests.support import ROOT
-from tests.support.builds.releases import RELEASES, code_of
 from tests.support.commands import Out, run_json, run_text
-from tests.support.docs.links import anchors
 
 pytestmark = pytest.mark.thorough
 
@@ -51,12 +49,6 @@ See [how to\nrestore](backup-and-repair.md#restore), [batches](#batches), [below
 The second section of this name → é.
 """,
     "guides/backup-and-repair.md": "# Backups\n\n## Restore\n\nText.\n\n## Tombstones\n\nKept.\n",
-    "redirects.toml": """\
-"guides/client#bulk-calls" = "guides/client#batches"
-"guides/cold-snapshots" = "guides/backup-and-repair#restore"
-"guides/cold-snapshots#in-bulk" = "guides/client#batches"
-"reference/client" = "guides/backup-and-repair"
-""",
     "internals/client.md": "# Client internals\n\n## Tombstones\n\nA tombstone is a row.\n",
 }
 
@@ -92,10 +84,6 @@ def sample(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         ("client#limits", "### Limits"),
         ("client#limits-1", "## Limits"),
         ("client#Bulk calls", "## Batches"),
-        ("cold-snapshots", "## Restore"),
-        ("snapshots", "## Restore"),
-        ("guides/cold-snapshots#in-bulk", "## Batches"),
-        ("cold-snapshots#tombstones", "## Tombstones"),
         ("reference/client", "# Backups"),
     ],
 )
@@ -129,7 +117,6 @@ def test_links_become_commands_and_comments_are_hidden(sample: Path, capsys: Out
         ("restore", "backup-and-repair#restore"),
         ("client#batch", "client#batches"),
         ("client#zzz", "client#batches"),
-        ("cold-snapshots#zzz", "backup-and-repair#restore"),
     ],
 )
 def test_an_unknown_topic_gets_a_suggestion(
@@ -208,37 +195,11 @@ def suggested_topics(package: Path) -> set[str]:
     return {name for text in texts for name in re.findall(r"dynamo docs ([a-z][\w/#-]*)", text)}
 
 
-def test_no_message_or_alert_depends_on_a_redirect(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manual, "redirects", dict)
+def test_every_topic_that_a_message_or_an_alert_names_exists() -> None:
     topics = suggested_topics(ROOT / "dynamo")
     assert "monitoring#a-node-is-down" in topics
     for topic in topics:
         assert manual.read(topic)[1].startswith("#")
-
-
-def test_each_redirect_leads_from_a_former_topic_to_a_current_one() -> None:
-    pages = {manual.full_name(page): page for page in manual.topics()}
-    current = {f"{name}#{x.anchor}" for name, page in pages.items() for x in manual.sections(page)}
-    current |= pages.keys()
-    assert current & manual.redirects().keys() == set()
-    assert {*manual.redirects().values()} - current == set()
-
-
-@pytest.mark.parametrize("release", ["0.8.0", "0.9.0"])
-def test_every_topic_of_an_earlier_release_still_resolves(release: str) -> None:
-    package = code_of(RELEASES[release]) / "dynamo"
-    topics = suggested_topics(package)
-    for page in (package / "docs").rglob("*.md"):
-        name = manual.full_name(page)
-        topics |= {page.stem, name, *(f"{name}#{x.anchor}" for x in manual.sections(page))}
-    assert any(topic.endswith("#stop-a-ring") for topic in topics)
-    unknown = []
-    for topic in sorted(topics):
-        name, _, section = topic.partition("#")
-        page, section = manual.locate(name, section)
-        if page is None or (section and section not in anchors(page)):
-            unknown.append(topic)
-    assert unknown == []
 
 
 def test_an_ascii_locale_and_a_closed_pipe_cause_no_error() -> None:

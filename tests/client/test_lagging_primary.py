@@ -70,7 +70,7 @@ def test_a_value_from_across_a_network_partition_is_kept(ring: dynamo.sim.Ring) 
 
 
 @pytest.mark.parametrize(("earlier", "left"), [([], [2]), ([0], [1, 2])])
-def test_with_old_nodes_a_value_is_replaced_only_if_it_cannot_be_a_sibling(
+def test_unless_the_node_was_behind_a_value_is_replaced_only_if_it_cannot_be_a_sibling(
     monkeypatch: pytest.MonkeyPatch, ring: dynamo.sim.Ring, earlier: list[int], left: list[int]
 ) -> None:
     receive = Caller.receive

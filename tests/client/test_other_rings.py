@@ -78,9 +78,8 @@ class Network:
                 if address not in self.rings:
                     self.engine.unsent(self.now, address, messages)
                     continue
-                for frame in [self.engine.frame(self.now, messages)]:
-                    self.frames += 1
-                    self._serve(address, frame)
+                self.frames += 1
+                self._serve(address, self.engine.frame(self.now, messages))
 
     def _serve(self, address: str, frame: bytes) -> None:
         ring, tag = self.rings[address], frames.frame_tag(frame)

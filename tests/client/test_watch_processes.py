@@ -1,4 +1,4 @@
-"""`watch` over sockets, against node processes of this and earlier releases."""
+"""`watch` over sockets, against node processes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,6 @@ import pytest
 import dynamo
 from dynamo.client.protocol import waits
 from dynamo.client.watching import watcher
-from dynamo.embedded import processes
-from tests.support import ROOT
-from tests.support.builds.releases import BEFORE_0_4, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180), pytest.mark.thorough]
 
@@ -80,29 +77,3 @@ def test_cancelled_tasks_leave_nothing_in_flight_and_their_watches_resume(ring):
             assert {entry.value for entry in await waiting} == {1}
 
     asyncio.run(main())
-
-
-@pytest.mark.heavy
-@pytest.mark.parametrize("release", BEFORE_0_4)
-def test_a_watch_polls_old_nodes_and_continues_through_an_upgrade(release, monkeypatch):
-    old = code_of(RELEASES[release])
-    monkeypatch.setattr(processes, "_environment", lambda: environment(old))
-    with dynamo.local(nodes=3, partitions=8) as ring, ring.client(timeout=10) as kv:
-        watch = kv.watch("k", retry_for=60)
-        assert not next(watch).exists
-        kv.put("k", "brief", ttl=3)
-        assert watch.poll(30).value == "brief"
-        assert not watch.poll(30).exists
-        assert not any(node["avoided"] for node in kv.metrics()["nodes"].values())
-        monkeypatch.setattr(processes, "_environment", lambda: environment(ROOT))
-        for name in ring.nodes:
-            ring.stop(name)
-            ring.start(name)
-            kv["k"] = name
-            assert any(entry.siblings == [name] for entry in iter(lambda: watch.poll(30), None))
-        for _ in range(20):  # until it has stopped polling
-            before = kv.metrics()["requests"]["get"]
-            watch.poll(1)
-            if kv.metrics()["requests"]["get"] == before:
-                return
-        pytest.fail("the watch is still polling upgraded nodes")

@@ -1,4 +1,4 @@
-"""Real nodes form batches, also beside nodes of 0.7.0, which do not know REPLICATE_BATCH."""
+"""Real nodes form batches, also beside nodes of the previous release."""
 
 from __future__ import annotations
 
@@ -13,13 +13,12 @@ import dynamo.admin
 from dynamo.admin.survey import collect_survey
 from dynamo.embedded import processes
 from tests.support import ROOT
-from tests.support.builds.releases import RELEASES, code_of, environment
+from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, environment
 from tests.support.rings.processes.secure import SecureProcessRing
 from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(300)]
 
-BEFORE_BATCHES = RELEASES["0.7.0"]
 KEYS = [f"key{number}" for number in range(100)]
 POLL_S, WAIT_S = 0.25, 60
 
@@ -64,7 +63,7 @@ def test_batches_during_an_upgrade_and_a_downgrade(monkeypatch: pytest.MonkeyPat
         cluster.stop(name)
         cluster.start(name)
 
-    old = code_of(BEFORE_BATCHES)
+    old = code_of(RELEASES[PREVIOUS])
     monkeypatch.setattr(processes, "_environment", lambda: environment(old))
     with dynamo.local(nodes=3) as cluster, cluster.client(timeout=20, w="all") as kv:
         for name in cluster.nodes:

@@ -1,4 +1,4 @@
-"""Data, clients and nodes of a ring that uses groups (storage format 2) work with this checkout."""
+"""The groups of every release open, and a ring with groups upgrades from the previous one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 import dynamo
 from dynamo.embedded import processes
 from tests.support import ROOT
-from tests.support.builds.releases import BEFORE_0_4, RELEASES, code_of, environment
+from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, environment
 from tests.support.rings.processes.modify_load import Load
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
@@ -59,15 +59,11 @@ with dynamo.connect(sys.argv[1], timeout=20) as kv:
 """
 
 
-@pytest.fixture(params=[release for release in RELEASES if release not in BEFORE_0_4])
-def old(request: pytest.FixtureRequest) -> Path:
-    """The code of each earlier release that has groups."""
-    return code_of(RELEASES[request.param])
-
-
+@pytest.mark.parametrize("release", [*RELEASES][2:])  # 0.4.0 added groups
 def test_groups_hints_and_tokens_of_an_earlier_release_are_intact(
-    old: Path, tmp_path: Path
+    release: str, tmp_path: Path
 ) -> None:
+    old = code_of(RELEASES[release])
     command = [sys.executable, "-c", WRITE, str(tmp_path / "ring")]
     context, session = json.loads(subprocess.check_output(command, env=environment(old)))
     with dynamo.local(nodes=4, path=tmp_path / "ring", partitions=8) as ring:
@@ -90,8 +86,9 @@ def test_groups_hints_and_tokens_of_an_earlier_release_are_intact(
 
 
 def test_a_rolling_upgrade_and_downgrade_of_a_ring_with_groups_lose_nothing(
-    old: Path, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    old = code_of(RELEASES[PREVIOUS])
     monkeypatch.setattr(processes, "_environment", lambda: environment(old))
     with (
         dynamo.local(nodes=3, partitions=8) as ring,

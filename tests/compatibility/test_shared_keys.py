@@ -1,25 +1,20 @@
-"""The calls of this client on shared keys, on nodes that know no joined contexts or put ids."""
+"""The calls of this client on shared keys, on a node of the previous release."""
 
 import asyncio
 import time
-from contextlib import suppress
 
 import pytest
 
 import dynamo
-from dynamo.embedded import processes
-from tests.support.builds.releases import RELEASES, code_of, environment
+from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, starting
 
 pytestmark = [pytest.mark.net, pytest.mark.heavy]
 
 
-@pytest.fixture(scope="module", params=["0.4.0", "0.9.0"])
-def ring(request):
-    with pytest.MonkeyPatch.context() as patch:
-        old = code_of(RELEASES[request.param])
-        patch.setattr(processes, "_environment", lambda: environment(old))
-        with dynamo.local(nodes=1) as ring:
-            yield ring
+@pytest.fixture(scope="module")
+def ring():
+    with starting(code_of(RELEASES[PREVIOUS])), dynamo.local(nodes=1) as ring:
+        yield ring
 
 
 def test_overlapping_puts_stay_bounded_and_keep_an_unread_value(ring):
@@ -62,7 +57,7 @@ def test_a_write_back_and_modify_keep_a_default_ttl(ring):
 
 
 @pytest.mark.parametrize("conflicts", ["siblings", "newest"])
-def test_must_exist_keeps_an_expiry_and_does_not_undo_a_delete(ring, conflicts, request):
+def test_must_exist_keeps_an_expiry_and_does_not_undo_a_delete(ring, conflicts):
     with ring.client(timeout=20, merge=max) as client, ring.client(timeout=20) as other:
         kv = client.bucket(conflicts)
         kv.set_properties(conflicts=conflicts, ttl=600)
@@ -74,7 +69,7 @@ def test_must_exist_keeps_an_expiry_and_does_not_undo_a_delete(ring, conflicts, 
             assert kv.modify("k", lambda number: number + 1, must_exist=True) == 2
             return kv.read("k").expires_at > before
 
-        assert renews(None) == (request.node.callspec.params["ring"] != "0.4.0")
+        assert renews(None)
         assert not renews(900)
         with pytest.raises(dynamo.KeyMissing):
             kv.modify("k", lambda _: other.bucket(conflicts).delete("k") and 3, must_exist=True)
@@ -83,10 +78,9 @@ def test_must_exist_keeps_an_expiry_and_does_not_undo_a_delete(ring, conflicts, 
 
 @pytest.mark.parametrize(
     ("default", "ttl", "has_clock"),
-    [(None, None, False), (1, None, False), (None, 600, True), (1, None, True)],
+    [(None, None, False), (1, None, False), (None, 600, False), (1, None, True)],
 )
 def test_must_exist_does_not_revive_an_expired_value(ring, monkeypatch, default, ttl, has_clock):
-    """Old nodes do not check it, so a new `ttl` is safe only if the client notices the expiry."""
     with ring.client(timeout=20) as client, ring.client(timeout=20) as other:
         name = f"brief-{default}-{ttl}-{has_clock}".lower()
         kv = client.bucket(name)
@@ -100,6 +94,6 @@ def test_must_exist_does_not_revive_an_expired_value(ring, monkeypatch, default,
             return value
 
         kv.put("k", 1, ttl=None if default else 1)
-        with pytest.raises(dynamo.KeyMissing) if has_clock else suppress(dynamo.KeyMissing):
+        with pytest.raises(dynamo.KeyMissing):
             kv.modify("k", outlast, must_exist=True, ttl=ttl)
         assert "k" not in kv

@@ -1,4 +1,4 @@
-"""A ring with sites (storage format 3, frame version 3) and SQLite, from an earlier release."""
+"""A ring with sites (storage format 3, frame version 3) and SQLite, from the previous release."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import dynamo
 from dynamo.embedded import processes
 from dynamo.storage.engines import SQLITE_FILE
 from tests.support import ROOT
-from tests.support.builds.releases import BEFORE_0_5, RELEASES, code_of, environment
+from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
@@ -32,11 +32,8 @@ for via in nodes:
 """
 
 
-@pytest.mark.parametrize("release", [release for release in RELEASES if release not in BEFORE_0_5])
-def test_a_rolling_upgrade_and_a_downgrade_lose_nothing(
-    release: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    old = code_of(RELEASES[release])
+def test_a_rolling_upgrade_and_a_downgrade_lose_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    old = code_of(RELEASES[PREVIOUS])
     # The nodes to restart, their new code, and the code of the client that follows.
     steps = [
         ((), old, old),

@@ -1,17 +1,10 @@
-"""Data, clients and nodes of every supported release work with this checkout.
-
-To run a rolling upgrade from any commit and print its results:
-
-    python -m tests.compatibility.test_upgrade REVISION
-"""
+"""The nodes and clients of the previous release work with those of this checkout."""
 
 from __future__ import annotations
 
 import json
 import subprocess
 import sys
-import tarfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -19,92 +12,29 @@ from typing import Any
 import pytest
 
 import dynamo
-from dynamo.admin.transport import AdminTransport
-from dynamo.core.cluster.ring import full_key
 from dynamo.embedded import processes
-from dynamo.net.addresses import Address
 from tests.support import ROOT
-from tests.support.builds import release1
-from tests.support.builds.release1 import FIRST_RELEASE
-from tests.support.builds.releases import RELEASES, code_of, environment
-from tests.support.repetitions import each_value_once
+from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, environment
 from tests.support.rings.processes.modify_load import Load
 
 pytestmark = [pytest.mark.net, pytest.mark.rocksdb, pytest.mark.timeout(300)]
 
-BEFORE_PROPERTIES = "2d142c2"  # the last commit without bucket properties
-*OLDER, LATEST = RELEASES
 KEYS = [f"key{number}" for number in range(20)]
 
 
-def holds_what_was_written(kv: Any) -> None:
-    """See `release1`."""
-    for bucket, keys in release1.WRITTEN.items():
-        siblings_by_key = {
-            key: sorted(kv.bucket(bucket).read(key).siblings, key=str) for key in keys
-        }
-        assert siblings_by_key == keys
-    assert {key: kv.counter(key).value for key in release1.COUNTERS} == release1.COUNTERS
-    assert kv.set("tags").value == release1.TAGS
-    properties = kv.bucket("last").properties()
-    assert {x: getattr(properties, x) for x in release1.PROPERTIES} == release1.PROPERTIES
-
-
-def ends_ms(ring: Any, key: str) -> int:
-    """Return a value's expiry time, as stored on one of its replicas."""
-    nodes = {
-        name: Address("127.0.0.1", int(ring.url_of(name).rpartition(":")[2])) for name in ring.nodes
-    }
-    answers = AdminTransport().status(nodes, f"key {full_key(b'default', key.encode()).hex()}", 5)
-    row = next(answer["row"] for answer in answers.values() if answer["row"])
-    return min(value["expires_ms"] for entry in row["entries"] for value in entry["values"])
-
-
-def test_data_written_by_the_first_release_is_readable_and_writable(tmp_path: Path) -> None:
-    with tarfile.open(release1.PACKED) as packed:
-        packed.extractall(tmp_path)
-    check_stored_ring(tmp_path / "ring")
-
-
-@pytest.fixture(params=[*(pytest.param(x, marks=pytest.mark.heavy) for x in OLDER), LATEST])
-def old(request: pytest.FixtureRequest) -> Path:
-    """The code of each earlier release."""
-    return code_of(RELEASES[request.param])
-
-
-@pytest.mark.thorough
-def test_data_and_hints_written_by_an_earlier_release_are_intact(old: Path, tmp_path: Path) -> None:
-    release1.write(environment(old), tmp_path / "ring")
-    check_stored_ring(tmp_path / "ring")
+@pytest.fixture
+def old() -> Path:
+    return code_of(RELEASES[PREVIOUS])
 
 
 @pytest.mark.thorough
 def test_a_rolling_upgrade_and_a_partial_downgrade_lose_nothing(
     old: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    upgrade_and_downgrade(old, monkeypatch)
-
-
-def check_stored_ring(path: Path) -> None:
-    with dynamo.local(nodes=4, path=path, partitions=8) as ring:
-        ring.wait_converged(timeout=60)
-        assert ring.status()["hints"] == 0, "n3 has what it missed"
-        for name in ring.nodes:
-            with ring.client(via=name, timeout=10) as kv:
-                holds_what_was_written(kv)
-        assert ends_ms(ring, "ends") > time.time() * 1000 + release1.AGES_S * 500
-        with ring.client(timeout=10) as kv:
-            kv["plain"] = "new"
-            kv.put("siblings", "one", context=kv.read("siblings").context)
-            kv.counter("hits").increment()
-            assert (kv["plain"], kv["siblings"], kv.counter("hits").value) == ("new", "one", 43)
-
-
-def upgrade_and_downgrade(old: Path, patch: pytest.MonkeyPatch) -> Load:
     """Upgrade five old nodes one at a time under load, and then downgrade two of them."""
 
     def run(code: Path) -> None:
-        patch.setattr(processes, "_environment", lambda: environment(code))
+        monkeypatch.setattr(processes, "_environment", lambda: environment(code))
 
     run(old)
     with dynamo.local(nodes=5) as ring, Load(ring, KEYS, clients=10) as load:
@@ -122,12 +52,11 @@ def upgrade_and_downgrade(old: Path, patch: pytest.MonkeyPatch) -> Load:
         load.stop()
         ring.wait_converged(timeout=60)
         load.check(ring, succeed=0.99)
-    return load
 
 
 # A client that runs commands from stdin, each as a separate request, and prints the results.
 CLIENT = """
-import contextlib, json, sys, dynamo
+import json, sys, dynamo
 kv = dynamo.connect(sys.argv[1], timeout=5)
 
 def carry_out(call, key, value):
@@ -144,7 +73,7 @@ def carry_out(call, key, value):
 
 for line in sys.stdin:
     try:
-        with getattr(dynamo, "request", contextlib.nullcontext)():
+        with dynamo.request():
             found = carry_out(*json.loads(line))
     except dynamo.DynamoError as error:
         found = type(error).__name__
@@ -195,9 +124,7 @@ def sides(
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize(
-    ("old", "upgraded"), each_value_once([*RELEASES], ["n2 n3", "n1"]), indirect=["old"]
-)
+@pytest.mark.parametrize("upgraded", ["n2 n3", "n1"])
 def test_old_and_current_clients_and_nodes_share_a_key(
     sides: tuple[Client, Client],
 ) -> None:
@@ -227,52 +154,3 @@ def test_old_and_current_clients_and_nodes_share_a_key(
         assert {"L", "R", 2} <= set(reply), "and nobody has read them"
         assert old("resolve", key, "both") is True
         assert new("read", key) == ["both"]
-
-
-@pytest.mark.heavy
-def test_rolling_upgrade_under_load_preserves_counters(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Updates that first-release nodes would corrupt are rejected until the last one is
-    upgraded.
-    """
-    old, counts = code_of(FIRST_RELEASE), 0
-    monkeypatch.setattr(processes, "_environment", lambda: environment(old))
-    with (
-        dynamo.local(nodes=3, durability="interval") as ring,
-        Load(ring, KEYS[:5], clients=4) as load,
-    ):
-        monkeypatch.setattr(processes, "_environment", lambda: environment(ROOT))
-        for name in ring.nodes:
-            ring.stop(name)
-            ring.start(name)
-            for via in ring.nodes:
-                with ring.client(via=via, timeout=10) as kv:
-                    kv.counter("hits").increment()
-                    counts += 1
-                    if name != ring.nodes[-1]:
-                        with pytest.raises(dynamo.ConfigurationError):
-                            kv.counter("ends", ttl=3_600).increment()
-        load.stop()
-        ring.wait_converged(timeout=60)
-        load.check(ring, succeed=0.99)
-        with ring.client(timeout=10) as kv:
-            assert (kv.counter("hits").value, kv.counter("ends").value) == (counts, 0)
-        for via in ring.nodes:
-            with ring.client(via=via, timeout=10) as kv:
-                kv.counter("ends", ttl=3_600).increment()
-                kv.counter("ends").increment()  # keeps the expiry
-        with ring.client(timeout=10) as kv:
-            assert kv.counter("ends").value == 6
-        assert ends_ms(ring, "ends") > 0
-
-
-@pytest.mark.slow
-def test_upgrade_and_downgrade_across_bucket_properties_lose_nothing(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    upgrade_and_downgrade(code_of(BEFORE_PROPERTIES), monkeypatch)
-
-
-if __name__ == "__main__":
-    with pytest.MonkeyPatch.context() as patch:
-        revision = sys.argv[1] if len(sys.argv) > 1 else BEFORE_PROPERTIES
-        print(upgrade_and_downgrade(code_of(revision), patch))

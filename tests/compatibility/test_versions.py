@@ -5,7 +5,7 @@
 
 The tables here record version 1. A failure means that nodes of two versions would be incompatible.
 Add a new field at the end of its message or item, and give a new message kind a new number. Any
-other change needs a higher `messages.VERSION` or `rocks.FORMAT`.
+other change needs a higher `messages.VERSION` or `disk_format.FORMAT`.
 `test_upgrade` checks compatibility with real nodes.
 """
 
@@ -51,7 +51,7 @@ MESSAGES = {
 # Fields that later versions appended to messages, with the defaults for senders that omit them.
 ADDED = {
     "PUT": [0, 0, 0, 0, 0, 0], "GET": [0], "RING": ["", ""], "STATUS": ["", []], "STATUS_IS": [""],
-    "PUT_OK": [b"", 0, 0, 0, 0, None, None, 0], "GET_OK": [0, b"", 0, 0, 0, None, 0, None, 0],
+    "PUT_OK": [b"", 0, 0, 0, 0, None, None, 0], "GET_OK": [0, b"", 0, 0, 0, None, 0, None, None],
     "CONFLICT": [0, 0, 0],
     "ASK_ID": [0], "ID_IS": [0, 1], "REPLICATE_OK": [0],
     "KEYS": [0], "PARENTS": [False], "LEAVES": [0, None, 0],

@@ -28,7 +28,6 @@ from dynamo.server.cache_table import CacheTable, InvalidatingStore, TableReader
 from dynamo.storage import MemoryStore
 from dynamo.testing import FakeClient
 from tests.embedded.cache_hits import cached, hits, is_hit
-from tests.support.builds import releases
 from tests.support.commands import run_text
 from tests.support.message_fields import changed, names_of
 
@@ -391,23 +390,12 @@ def test_a_node_that_the_ring_object_does_not_know_turns_the_cache_off():
             node.kill()
 
 
-@pytest.mark.parametrize(
-    "release", [pytest.param("0.4.0", marks=pytest.mark.rocksdb), "started by hand"]
-)
-def test_a_node_without_support_gives_no_hits(tmp_path, monkeypatch, release):
+def test_a_node_that_was_started_by_hand_gives_no_hits(tmp_path):
     with one_node(tmp_path / "ring") as (ring, kv, other):
         other["a"] = 1
         assert cached(kv, "a") == 1
         ring.kill("n1")  # leaves its table behind
-        if release in releases.RELEASES:
-            code = releases.code_of(releases.RELEASES[release])
-            monkeypatch.setattr(processes, "_environment", lambda: releases.environment(code))
-            ring.start("n1")
-            with pytest.raises(dynamo.ConfigurationError, match=r"before 0\.5\.0"):
-                ring.client(cache=True)
-            command = [sys.executable, "-c", ""]
-        else:
-            command = [sys.executable, *processes._COMMAND, "-c", str(ring.path / "n1/node.toml")]
+        command = [sys.executable, *processes._COMMAND, "-c", str(ring.path / "n1/node.toml")]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL):
             for value in 2, 3:
                 other["a"] = value

@@ -105,10 +105,10 @@ def test_racing_requests_keep_every_field(ring: Ring) -> None:
 def test_racing_saves_of_a_large_session_add_siblings_only_as_a_last_resort(
     ring: Ring, attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This is how sessions are saved on nodes before 0.5.0."""
+    """This is how a session is saved if the node rejects the edit."""
 
     def rejected(*_: Any) -> None:
-        raise EditRejected(is_supported=False)
+        raise EditRejected
 
     monkeypatch.setattr(sessions, "write_fields", rejected)
     monkeypatch.setattr(sessions, "SAVE_ATTEMPTS", attempts)

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from dynamo.core.base import messages as m
+from dynamo.core.coordinator import admission
 from dynamo.core.coordinator.admission import Admission
-from dynamo.server import admission
 
 pytestmark = pytest.mark.thorough
 

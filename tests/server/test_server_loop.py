@@ -27,8 +27,9 @@ from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.items import IN, REMOVED
 from dynamo.core.cluster.speed import LONG_STEPS_MIN, StepTimes
+from dynamo.core.coordinator import admission
 from dynamo.embedded.processes import free_ports
-from dynamo.server import admission, loop
+from dynamo.server import loop
 from dynamo.server.loop import Server
 from dynamo.server.monitoring.log_events import EVENT_MESSAGES
 from dynamo.server.network import outbound, send_queues

@@ -415,7 +415,7 @@ def trials(count: int, folder: Path) -> Iterator[CorruptedManualRing]:
 
 def hide_copies(patch: pytest.MonkeyPatch) -> None:
     """Disable detection of copied directories, which would mark every copy as stale."""
-    patch.setattr(runs, "legacy_identity", lambda path: [0, 0])
+    patch.setattr(runs, "marker_status", lambda path: [0, 0])
     patch.setattr(runs, "directory_identity", lambda path: [[0, 0], [0, 0]])
 
 

@@ -44,7 +44,7 @@ pytestmark = pytest.mark.thorough
 def disguise() -> Iterator[None]:
     """Disable detection of copied directories, which would mark every copy as stale."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(runs, "legacy_identity", lambda path: [0, 0])
+        patch.setattr(runs, "marker_status", lambda path: [0, 0])
         patch.setattr(runs, "directory_identity", lambda path: [[0, 0], [0, 0]])
         yield
 

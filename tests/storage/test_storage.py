@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from dynamo.core.base import groups, spaces
-from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS, RING, SITES_IN_USE
+from dynamo.core.base import spaces
+from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS
 from dynamo.storage import (
     MemoryStore,
     Store,
@@ -451,16 +451,15 @@ def test_the_directory_of_another_node_is_refused(
 
 
 @on_each_engine
-def test_the_format_rises_with_the_features_in_use_and_never_falls(tmp_path: Path) -> None:
-    formats = []
-    for space, key in (META, b"other"), (RING, SITES_IN_USE), (META, groups.IN_USE):
-        store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-        store.put(space, key, b"1")
-        store.close()
-        store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-        formats.append(json.loads(store.get(META, b"store.identity") or b"")["format"])
-        store.close()
-    assert formats == [1, 3, 3]
+@pytest.mark.parametrize("earlier", [1, 2])
+def test_a_store_gets_the_current_format_when_it_is_opened(tmp_path: Path, earlier: int) -> None:
+    identity = {"format": earlier, "cluster": "ring", "node": "n1"}
+    store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
+    store.put(META, b"store.identity", json.dumps(identity).encode())
+    store.close()
+    store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
+    assert json.loads(store.get(META, b"store.identity") or b"") == identity | {"format": 3}
+    store.close()
 
 
 @on_each_engine
@@ -914,7 +913,7 @@ def test_run_record_of_an_earlier_release_is_checked_by_inode_and_ctime(tmp_path
     run(path)
     record = run_record(path)
     file = (path / "place").stat()
-    assert record["place"] == [file.st_ino, file.st_ctime_ns], "earlier releases check this field"
+    assert record["place"] == [file.st_ino, file.st_ctime_ns], "0.10.0 checks this field too"
     del record["born"]
     with offline._engine(path).open_writer(path) as write:
         write({bytes([META]) + b"store.run": json.dumps(record).encode()})

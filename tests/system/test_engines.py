@@ -17,7 +17,7 @@ from dynamo.embedded.processes import NodeFailed, free_ports
 from dynamo.server.disk import rebuild
 from dynamo.storage.engines import SQLITE_FILE
 from dynamo.storage.sqlite.corruption import VERIFIED_BYTES_MAX
-from tests.support.builds.releases import BEFORE_0_5, RELEASES, code_of, environment
+from tests.support.builds.releases import RELEASES, code_of, environment
 from tests.support.plugins.engines import hide_rocksdict
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
@@ -102,15 +102,14 @@ def test_salvage_converts_the_only_replica(tmp_path, source):
 
 
 @pytest.mark.rocksdb
-@pytest.mark.parametrize("release", BEFORE_0_5)
-def test_releases_without_sqlite_refuse_its_directory(tmp_path, release):
+def test_a_release_without_sqlite_refuses_its_directory(tmp_path):
     with dynamo.local(1, tmp_path / "ring", engine="sqlite") as ring:
         fill(ring.url)
     config = tmp_path / "ring/n1/node.toml"
     old_config = config.with_name("old.toml")
     old_config.write_text(re.sub(r"(?m)^engine\b.*\n", "", config.read_text()))
     command = [sys.executable, "-m", "dynamo", "node", "start", "-c", old_config]
-    variables = environment(code_of(RELEASES[release]))
+    variables = environment(code_of(RELEASES["0.4.0"]))
     done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=60)
     assert (done.returncode, "another program" in done.stderr) == (2, True), done.stderr
     with dynamo.local(1, tmp_path / "ring", engine="sqlite") as ring:

@@ -6,7 +6,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -19,14 +18,32 @@ from dynamo.cli.main import main
 from dynamo.embedded.processes import free_ports
 from tests.support import ROOT
 from tests.support.builds.releases import RELEASES, code_of, environment
-from tests.support.docs.upgrade_runbook import NOTES, inline_commands
 from tests.support.hosts.small_disks import fill, small_disk
 from tests.support.plugins.engines import ENGINES
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
 
-FILL_S = 20
+# Writes values that all expire at the same time, and checks that their space stays in use.
+FILL = """
+import os, sys, time, dynamo
+
+def put(ttl):
+    try:
+        return bool(kv.put(os.urandom(8).hex(), os.urandom(100_000), ttl=ttl, timeout=1))
+    except dynamo.DynamoError:
+        return False
+
+with dynamo.connect(sys.argv[1], timeout=10, wait=60) as kv:
+    kv.wait_converged(60)
+    kv.put("lasting", 1, pw="all")
+    expired_s = time.monotonic() + 20
+    while (left_s := expired_s - time.monotonic()) > 0.1:
+        if not put(left_s):
+            time.sleep(0.05)
+    time.sleep(10)  # three times as long as a purge takes
+    assert not put(1)
+"""
 NODE = 'name="{}"\nclient="127.0.0.1:{}"\npeer="127.0.0.1:{}"\n'
 SETTINGS = (
     "[cluster]\npartitions=4\nn={0}\n[tuning]\ntimeout_ms_max=1000\nbackground_timeout_ms=1000\n"
@@ -125,35 +142,23 @@ def test_node_serves_reads_restarts_and_resumes_when_another_program_fills_its_d
 
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
-def test_ring_that_0_6_0_has_filled_with_expired_values_is_upgraded_as_documented(
+def test_ring_that_0_6_0_has_filled_with_expired_values_recovers_after_a_full_stop(
     engine, stack, tmp_path, monkeypatch
 ):
-    export, wait = inline_commands(NOTES, "Upgrading a ring with full disks")
     monkeypatch.chdir(tmp_path)
     ring, old = Nodes(stack, tmp_path, 3, engine), code_of(RELEASES["0.6.0"])
     (ring.disks["n3"] / "other.log").write_bytes(bytes(8 << 20))  # n3 fills first, and needs hints
     for name in ring.names:
         ring.start(name, old)
-    kv = stack.enter_context(dynamo.connect(ring.url, timeout=10, wait=60))
-    until(lambda: ring.run("health") == 0)
-    kv.put("lasting", 1, pw="all")
-    expired_s = time.monotonic() + FILL_S
-    while (left_s := expired_s - time.monotonic()) > 0.1:
-        if not put(kv, ttl=left_s):
-            time.sleep(0.05)
-    assert ring.run("health", "--wait", "10s") != 0, "three times as long as a purge takes"
-    assert not put(kv, ttl=1)
+    subprocess.run([sys.executable, "-c", FILL, ring.url], env=environment(old), check=True)
 
-    for disk in ring.disks.values():
-        assert shutil.disk_usage(disk).free >= 0.02 * shutil.disk_usage(disk).total
-    assert ring.run(*export.split()[1:]) == 0
-    admin = stack.enter_context(dynamo.admin.connect(ring.url))
     for name in ring.names:
         ring.stop(name)
+    for name in ring.names:
         ring.start(name)
-        until(lambda: {node.state for node in admin.status().nodes} == {"up"})
-    assert ring.run(*wait.replace("10m", "2m").split()[1:]) == 0
+    assert ring.run("health", "--wait", "2m") == 0
 
+    kv = stack.enter_context(dynamo.connect(ring.url, timeout=10, wait=60))
     kv.put("new", bytes(100_000), pw="all")
     assert kv["lasting"] == 1
     until(lambda: all(shutil.disk_usage(disk).free > 30 << 20 for disk in ring.disks.values()))

@@ -20,7 +20,6 @@ from dynamo.cli.main import main
 from dynamo.core.base import reports
 from dynamo.integrations.cache import Cache
 from dynamo.integrations.sessions import WebSession
-from tests.support.builds import releases
 from tests.support.plugins.ports import port_ranges
 from tests.support.servers.gateway import Api, cause, gateway_for, running
 from tests.support.waiting import until
@@ -39,22 +38,18 @@ class Site:
         self.url = f"dynamo://{self.seed}"
         self.key = folder / "shop" / "admin.key"
 
-    def create(self, nodes: int = 1, *flags: str, code: Path | None = None) -> None:
+    def create(self, nodes: int = 1, *flags: str) -> None:
         self.stop()
         ring = self._folder / "shop"
         shutil.rmtree(ring, ignore_errors=True)
         command = [sys.executable, "-m", "dynamo"]
-        env = None if code is None else releases.environment(code)
         ports = ["--client-port", str(self._ports[0]), "--peer-port", str(self._ports[1])]
         init = ["config", "init", str(ring), "--nodes", str(nodes), *ports, *flags]
-        if code is None:
-            assert main(init) == 0
-        else:
-            subprocess.run([*command, *init], check=True, capture_output=True, env=env)
+        assert main(init) == 0
         for file in sorted(ring.glob("*.toml")):
             start = [*command, "node", "start", "-c", str(file)]
             quiet: dict[str, Any] = dict.fromkeys(("stdout", "stderr"), subprocess.DEVNULL)
-            self._nodes.append(subprocess.Popen(start, env=env, **quiet))
+            self._nodes.append(subprocess.Popen(start, **quiet))
         url = f"{self.url}?key={self.key}" if "--secure" in flags else self.url
         assert main(["health", "--wait", "60s", "--url", url]) == 0
 
@@ -263,45 +258,6 @@ def test_commands_never_switch(site: Site) -> None:
             assert_names_the_cause(dynamo.WrongRing, call)
     with dynamo.connect(site.url, timeout=10) as kv:
         assert (kv.get("k"), kv.bucket("b").properties().ttl) == (None, None)
-
-
-def test_a_client_switches_to_nodes_of_0_4_0(site: Site) -> None:
-    code = releases.code_of(releases.RELEASES["0.4.0"])
-    site.create(code=code)
-    with dynamo.connect(site.url, timeout=3) as kv:
-        kv["k"] = "old"
-        site.create(code=code)
-        switch(kv)
-        kv["k"] = "new"
-        assert kv["k"] == "new"
-
-
-OLD_CLIENT = """
-import sys, dynamo
-with dynamo.connect(sys.argv[1]) as kv:
-    print(kv.get("k", "connected", timeout=10), flush=True)
-    input()
-    for _ in range(10):
-        try:
-            kv.get("k")
-        except dynamo.QuorumUnavailable as error:
-            sys.exit("another ring" not in str(error))
-        except dynamo.DynamoError:
-            pass
-    sys.exit(1)
-"""
-
-
-@pytest.mark.parametrize("release", releases.BEFORE_0_5)
-def test_clients_of_earlier_releases_report_the_cause(site: Site, release: str) -> None:
-    env = releases.environment(releases.code_of(releases.RELEASES[release]))
-    site.create()
-    command, pipe = [sys.executable, "-c", OLD_CLIENT, site.url], subprocess.PIPE
-    with subprocess.Popen(command, env=env, stdin=pipe, stdout=pipe, text=True) as client:
-        assert client.stdout.readline() == "connected\n"
-        site.create()
-        client.communicate("\n", timeout=60)
-    assert client.returncode == 0
 
 
 def test_an_import_stops_when_its_ring_is_recreated(site: Site) -> None:

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from dynamo.cli.common import exits
-from dynamo.core.antientropy.loss_outcome import KEY
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, DUE, HINTS, IDS, META, OBJECTS, TREES
 from dynamo.core.cluster import ring
@@ -317,7 +316,7 @@ def test_commands_report_lost_keys_until_the_loss_is_accepted(
         ring.stop("n1")
         settings = load(ring.path / "n1" / "node.toml", {})
         store = open_store(settings.data_dir, settings.durability, settings.label, settings.name)
-        store.put(META, KEY, msgspec.msgpack.encode({3: [12, True], 5: [1, True]}))
+        store.put(META, b"gaps", msgspec.msgpack.encode({3: [12, True], 5: [1, True]}))
         store.close()
         ring.start("n1")
         what = "13 keys in partitions 3 and 5"

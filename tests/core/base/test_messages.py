@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -30,20 +28,6 @@ def test_every_kind_has_a_number_and_one_direction():
     assert set(m.KINDS.values()) == m.FROM_CLIENT | m.TO_CLIENT | m.FROM_PEER
     assert all(kind.__struct_config__.tag == number for number, kind in m.KINDS.items())
     assert not m.FROM_CLIENT & m.TO_CLIENT
-
-
-def test_legacy_tuple_style_message_api_still_works():
-    m = import_module("dynamo.core.messages")
-    asked = (m.PUT, 1, 1000, b"\x01bk", 1, 0, m.AUTO, b"", b"i" * 16, 0, 0, 0, 1, 0, b"\0v")
-    raw = m.encode_frame(TAG, "n1", 3, 1234, [asked])
-    (put,) = m.decode_frame(raw, TAG, m.FROM_CLIENT)[3]
-    assert (put[0], put[3], put[-1], put[:2]) == (m.PUT, b"\x01bk", b"\0v", asked[:2])
-    assert tuple(put) == asked
-    kind, req, *_, acked, fallbacks, _ = m.PutOk(1, b"", [], ["n1"], [], b"")
-    assert (kind, req, acked, fallbacks) == (m.PUT_OK, 1, ["n1"], [])
-    assert (m.PUT, m.PUT_OK, m.REPLICATE_OK, m.DELETED_ARE) == (1, 16, 33, 76)
-    with pytest.raises(AttributeError, match="PUT_AWAY"):
-        _ = m.PUT_AWAY
 
 
 def test_unknown_message_kinds_and_trailing_fields_are_ignored():

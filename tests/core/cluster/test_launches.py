@@ -19,6 +19,6 @@ def test_a_description_outlives_its_node_and_a_restart_of_the_peer() -> None:
     assert manual_ring.nodes["n1"].components.inspection.status()["launches"] == {
         "n2": "by systemd"
     }
-    manual_ring.start("n2")  # like an older release, it sends none
+    manual_ring.start("n2")  # like a simulated node, it sends none
     manual_ring.run(2_000)
     assert manual_ring.nodes["n1"].components.inspection.status()["launches"] == {}

@@ -231,7 +231,6 @@ SCENARIOS: dict[str, tuple[dict[str, Any], Any]] = {
     "six nodes": ({"nodes": 6, "partitions": 8}, skew_clocks),
     "two sites": ({"nodes": 3}, skew_clocks),
     "two sites, in which a node stops": ({"nodes": 3}, stop_a_node),
-    "a replica without batches": ({"nodes": 3, "old_nodes": ["n1"]}, skew_clocks),
     "slow syncs": ({"nodes": 3, "sync_ms": 7}, rotate_secret),
     "few pending operations": ({"nodes": 3, "pending_ops_max": 60}, skew_clocks),
 }
@@ -263,7 +262,6 @@ def compare(scenario: str, seed: int, frames: int) -> None:
     manual_ring.compare_contents()
     for node in manual_ring.nodes.values():
         node.check_rows()
-    assert any(node.turn.grouped for node in manual_ring.nodes.values())
     batched, separated = manual_ring.count("puts_batched"), manual_ring.count("puts_separated")
     assert batched > clients.puts // 8
     assert 0 < separated < batched or len(manual_ring.nodes) == 1

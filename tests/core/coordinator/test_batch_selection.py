@@ -332,11 +332,10 @@ def test_a_plain_put_does_not_replace_a_crdt(manual_ring):
     assert [x.code for x in manual_ring.send("n1", puts)] == [m.WRONG_TYPE] * 2
 
 
-def test_the_first_rows_of_a_group_mark_the_ring_as_having_groups(manual_ring):
+def test_the_rows_of_a_group_are_batched(manual_ring):
     head = groups.prefix(b"default", b"group")
     puts = [manual_ring.new_put(head + sort_keys.encode(number)) for number in range(2)]
     assert batched(manual_ring, puts) == 2
-    assert all(node.turn.grouped for node in manual_ring.nodes.values())
 
 
 @pytest.mark.parametrize("fault", ["disk_full", "disk_exhausted"])

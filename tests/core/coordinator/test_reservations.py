@@ -98,11 +98,11 @@ def test_an_overwritten_put_fails_if_the_other_one_does(key):
         {"w": m.ALL},
         {"flags": PLAIN & ~m.SLOPPY},
         {"flags": m.SLOPPY | m.DELETE | m.RESERVE},
-        {"flags": m.SLOPPY | m.PLAIN},  # from a client before 0.5.0
+        {"flags": m.SLOPPY | m.PLAIN},
         {"flags": m.SLOPPY | m.IF_SAME | m.RESERVE},
         {"attempt": 1},
     ],
-    ids=["other level", "strict", "delete", "old client", "modify", "retry"],
+    ids=["other level", "strict", "delete", "unreserved", "modify", "retry"],
 )
 def test_only_first_attempts_with_equal_options_are_overwritten(key, options):
     conflict, c = key.queue(**options)

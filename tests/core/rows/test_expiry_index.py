@@ -12,7 +12,7 @@ from dynamo.core.base.spaces import DUE, EXPIRY, META, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.rows import expiry_index
-from dynamo.core.rows.expiry_rebuild import INDEX_COMPLETE, SLICE_ROWS
+from dynamo.core.rows.expiry_rebuild import SLICE_ROWS
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 from tests.support.rings.manual.tombstones import collecting_ring, delete, rows
@@ -102,7 +102,7 @@ def run_older_release(manual_ring, name: str) -> None:
     """Change a stopped node's store as 0.6.0 would: without the index, and in a boot of its own."""
     store = manual_ring.stores[name]
     store.put(META, b"boot", (int.from_bytes(store.get(META, b"boot")) + 1).to_bytes(8))
-    store.put(META, INDEX_COMPLETE, b"")
+    store.put(META, b"fading", b"")
     for n in range(3 * SLICE_ROWS):
         key = manual_ring.storage_key(f"old{n}")
         store.put(OBJECTS, key, encode_record(key, obj(manual_ring, f"old{n}", 10)))
@@ -120,7 +120,7 @@ def test_rows_that_an_older_release_wrote_are_indexed_in_the_background():
     store = manual_ring.stores["n1"]
     manual_ring.start("n1")
     manual_ring.run(3)
-    assert store.get(META, INDEX_COMPLETE) is None, "so that a downgrade rebuilds the old index"
+    assert store.get(META, b"fading") is None
     manual_ring.kill("n1")
     node = manual_ring.start("n1")
     assert node.components.tombstone_gc.view()["unindexed"], "an interrupted build continues"

@@ -82,7 +82,7 @@ def test_a_delivered_hint_extends_retention_if_its_sender_does_not_report_hints(
     manual_ring = ManualRing(nodes=4, timeout_ms_max=200)
     a, *_ = manual_ring.owners()
     (outsider,) = set(manual_ring.names) - set(manual_ring.owners())
-    manual_ring.nodes[outsider].detector.has_hints = lambda: False  # as before 0.8.0
+    manual_ring.nodes[outsider].detector.has_hints = lambda: False  # as between two probes
     manual_ring.put(a, "resent")
     delete(manual_ring, a)
     for _ in range(10):

@@ -108,19 +108,6 @@ def test_one_wrong_clock_releases_nothing_early(is_alone):
     assert ("second node" in node.components.tombstone_gc.view()["release_blocked"]) == is_alone
 
 
-def test_nothing_is_released_while_a_member_is_too_old():
-    manual_ring = ClockedManualRing(3, old="n3")
-    manual_ring.run(300)
-    manual_ring.stop("n3")
-    manual_ring.put_large("n1", ttl_ms=100)
-    manual_ring.run(8 * QUIET_MS)
-    assert manual_ring.payload_holders() == ["n1", "n2"]
-    assert (
-        "n3 runs an older version"
-        in manual_ring.nodes["n1"].components.tombstone_gc.view()["release_blocked"]
-    )
-
-
 def test_full_disks_accept_the_hints_of_expired_and_deleted_values():
     """Otherwise the hints block the purge, which is needed to free the disks."""
     manual_ring = ClockedManualRing()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, COMPARED, META
@@ -285,24 +284,6 @@ def test_a_purge_is_allowed_once_a_current_replica_responds(ring):
         ring.manual_ring.nodes[first].components.quarantined_keys.change({"do": "forget"})["keys"]
         == 4
     )
-
-
-def test_a_replica_of_an_earlier_release_counts_as_current(ring):
-    *new, old = ring.replicas
-    send = ring.manual_ring._send
-
-    def without_freshness(source, target, message):
-        if old in (source, target) and type(message) is m.RootsAre:
-            message = replace(message, outdated=None)
-        elif old in (source, target) and type(message) in (m.Leaves, m.KeysAre):
-            message = replace(message, freshness=0)
-        send(source, target, message)
-
-    ring.manual_ring._send = without_freshness
-    ring.restore(*ring.replicas)
-    ring.start(*ring.replicas)
-    ring.assert_serves(on=tuple(new))
-    assert ring.quarantined(new[0]) == [*LIVE, "deleted"]
 
 
 @pytest.mark.parametrize("rows", [[1], [[0]], [[0, "x"]], [[0, 1, 2]]])

@@ -1,7 +1,7 @@
 """Data files and messages from the first release, which current nodes must still understand.
 
 `release1.tar.xz`    the directory of a four-node ring in which one node missed several writes;
-                     WRITTEN lists its contents, and `test_upgrade` opens it
+                     WRITTEN lists its contents, and `test_stored_data` opens it
 `release1.json`      one frame for each message type that a small ring sends, for `test_versions`
 
 `python -m tests.tools.generate_release1` writes both files.
@@ -15,7 +15,7 @@ from pathlib import Path
 
 PACKED = Path(__file__).with_name("release1.tar.xz")
 FRAMES = Path(__file__).with_name("release1.json")
-FIRST_RELEASE = "dc8aabc"  # every later release supports its programs and data
+FIRST_RELEASE = "dc8aabc"  # every later release opens its data
 AGES_S = 50 * 365 * 86_400  # a TTL that will not expire while the test is in use
 # The sorted values that a read returns, by bucket and key.
 WRITTEN = {

@@ -6,10 +6,13 @@ import io
 import os
 import subprocess
 import tarfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from dynamo.embedded import processes
 from tests.support import ROOT
 from tests.support.plugins.shared_builds import shared_build
 
@@ -26,12 +29,6 @@ RELEASES = {
     "0.10.0": "3a5f1fa6",
 }
 PREVIOUS = "0.10.0"  # the only one whose programs, nodes and clients are supported
-# The releases without groups, watches, marked plain puts and `touch(key, None)`.
-BEFORE_0_4 = ("0.1.0", "0.3.0")
-# The releases without sites, SQLite, `always_available` and `WrongRing`.
-BEFORE_0_5 = (*BEFORE_0_4, "0.4.0")
-# The releases whose internal module paths and names stay importable. Do not add later ones.
-WITH_STABLE_INTERNALS = (*BEFORE_0_5, "0.5.0", "0.6.0")
 
 
 def code_of(revision: str) -> Path:
@@ -51,3 +48,11 @@ def code_of(revision: str) -> Path:
 def environment(code: Path) -> dict[str, str]:
     """The environment of a process that imports `code` instead of the checkout."""
     return {**os.environ, "PYTHONPATH": str(code), "PYTHONSAFEPATH": "1"}
+
+
+@contextmanager
+def starting(code: Path) -> Iterator[None]:
+    """The nodes that `dynamo.local` starts in this block run `code`."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(processes, "_environment", lambda: environment(code))
+        yield
