@@ -81,6 +81,11 @@ class EngineHarness:
     def answer(self, address: str, *messages: Message) -> None:
         self.session.handle(self.now, address, messages)
 
+    def answer_probe(self, address: str) -> None:
+        """Respond to the RING request that precedes a write after a broken connection."""
+        *_, probe = (x for to, x in self.sent() if to == address and type(x) is m.Ring)
+        self.session.handle(self.now, address, [ring_is(probe.req, MEMBERS)], TAG)
+
     def ended(self) -> list[Op]:
         return self.session.take_completed()
 

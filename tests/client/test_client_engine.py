@@ -472,7 +472,9 @@ def test_with_every_node_avoided_requests_still_go_out() -> None:
     harness = EngineHarness()
     for address in (A1, A2, A3, A4):
         harness.session.lost(harness.now, address)
+    harness.sent()
     harness.put()
+    harness.answer_probe(A1)
     assert len([pair for pair in harness.sent() if isinstance(pair[1], m.Put)]) == 1
 
 

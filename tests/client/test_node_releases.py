@@ -7,7 +7,7 @@ import dynamo
 from dynamo.client.calls.responses import Expiry
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import PutParams
-from dynamo.core.base import groups, sort_keys
+from dynamo.core.base import frames, groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key, partition_of
 from tests.client.engine_harness import A1, A2, A3, A4, KEY, MEMBERS, EngineHarness
@@ -114,6 +114,28 @@ def test_a_locked_out_node_is_used_again_once_the_ring_accepts_it():
         nodes.put()
         nodes.run()
     assert nodes.addresses(m.Put) == [A3, A2]
+
+
+@pytest.mark.parametrize("via", ["", "n2"])
+def test_writes_succeed_once_an_old_ring_has_been_upgraded(via):
+    nodes = Nodes(OLD, OLD, OLD, OLD, via=via)
+    nodes.put()
+    assert type(nodes.run()[0].error) is dynamo.ConfigurationError
+    nodes.releases = dict.fromkeys(nodes.releases, PREVIOUS)
+    nodes.wait(1)
+    nodes.put()
+    assert nodes.run()[0].error is None
+
+
+@pytest.mark.parametrize(("before", "after", "target"), [(PREVIOUS, OLD, A2), (OLD, PREVIOUS, A1)])
+def test_a_node_is_checked_again_when_a_frame_shows_another_boot(before, after, target):
+    nodes = Nodes(before, PREVIOUS, PREVIOUS, PREVIOUS)
+    for boot, release in enumerate((before, after), 1):
+        nodes.releases[A1] = release
+        nodes.session.receive(nodes.now, A1, frames.encode_frame(TAG, "n1", boot, 0, []))
+        nodes.put()
+        nodes.run()
+    assert nodes.addresses(m.Put)[1:] == [target]
 
 
 @pytest.mark.parametrize(("restarted", "checks"), [(NEW, 0), (PREVIOUS, 1), (OLD, 1)])

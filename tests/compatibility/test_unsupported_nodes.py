@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,10 @@ from typing import Any
 import pytest
 
 import dynamo
+from dynamo.admin.transport import AdminTransport
+from dynamo.client.protocol.discovery import REFRESH_MS
 from dynamo.embedded import lifecycle
+from dynamo.net.addresses import Address
 from tests.support import ROOT
 from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, environment, starting
 from tests.support.rings.processes.secure import SecureProcessRing
@@ -46,6 +50,11 @@ def restart(ring: Any, name: str, code: Path) -> None:
 def has_locked_out(ring: Any, name: str, peer: str) -> bool:
     lines = (ring.path / name / "node.log").read_text().splitlines()
     return any("release before 0.10.0" in line and f"node={peer}" in line for line in lines)
+
+
+def status_of(ring: Any, name: str) -> Any:
+    address = Address("127.0.0.1", int(ring.url_of(name).rpartition(":")[2]))
+    return AdminTransport().status({name: address}, "status", 10)[name]
 
 
 @pytest.fixture
@@ -108,6 +117,7 @@ def test_one_old_node_counts_as_down_until_it_runs_the_previous_release(release:
         others = [name for name in ring.nodes if name != old]
         restart(ring, old, code_of(RELEASES[release]))
         until(lambda: all(has_locked_out(ring, name, old) for name in others))
+        until(lambda: kv.get("k") and kv.metrics()["nodes"][old]["avoided"])
         kv["connected earlier"] = 1
         with dynamo.connect(ring.url_of(others[0]), timeout=20) as new:
             assert new.modify("k", lambda number: number + 1, must_exist=True) == 2
@@ -120,24 +130,23 @@ def test_one_old_node_counts_as_down_until_it_runs_the_previous_release(release:
             pytest.raises(dynamo.ConfigurationError, match=f"{old} {TOO_OLD}"),
         ):
             pinned["pinned"] = 1
-        alone = "print([(x.key, x.value) for x in kv.scan(r=1, partial=True)])"
-        for name in others:
-            ring.stop(name)
-        assert run(release, f"{ring.url_of(old)}?timeout=2s", alone) == "[('k', 1)]"
+        assert status_of(ring, old)["keys"] == 1
 
         restart(ring, old, code_of(RELEASES[PREVIOUS]))
-        for name in others:
-            ring.start(name)
         ring.wait_converged(timeout=60)
-        assert kv.put("k", 3, w="all", context=kv.read("k").context).acked_by
+        until(lambda: kv.put("k", 3, pw="all", explain=True).trace.coordinator == old)
         assert len(list(kv.scan(r="all"))) == 4
 
 
 @pytest.mark.thorough
 def test_a_connected_client_notices_that_its_node_now_runs_an_old_release() -> None:
     with dynamo.local(1, partitions=8) as ring, ring.client(timeout=20) as kv:
-        kv["k"] = 1
+        kv.put("k", 1, ttl=3_600)
         restart(ring, "n1", code_of(RELEASES["0.9.0"]))
+        with pytest.raises(dynamo.ConfigurationError, match=TOO_OLD):
+            kv.modify("k", lambda number: number + 1, must_exist=True)
+        time.sleep(REFRESH_MS / 1000)
+        assert kv["k"] == 1
         with pytest.raises(dynamo.ConfigurationError, match=TOO_OLD):
             kv["k"] = 2
         assert kv["k"] == 1

@@ -385,7 +385,7 @@ class Engine:
         if node is None:
             return False
         try:
-            tag, sender, messages = decode_responses(frame, self.discovery.ring_id.tag)
+            tag, sender, boot, messages = decode_responses(frame, self.discovery.ring_id.tag)
         except Malformed as error:
             self.single.hand_over()
             self.stats["malformed"] += 1
@@ -393,6 +393,8 @@ class Engine:
             return False
         if not node.name:
             node.name = sender
+        if boot != node.boot:
+            node.on_boot(now_ms, boot)
         self.handle(now_ms, address, messages, tag)
         return not (node.waiting or node.withdrawn)
 

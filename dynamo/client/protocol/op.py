@@ -46,6 +46,7 @@ UNREPORTED: Final = 2  # only its response to a get can tell
 UNKNOWN: Final = 3
 REPORTED: Final = 4
 SUPPORTED: Final = 5
+CURRENT: Final = 6
 
 _UPDATE_FLAGS: Final = m.UPDATE | m.EDIT
 
@@ -413,6 +414,7 @@ class NodeState:
         "avoided",
         "blocked_ms",
         "blocked_ops",
+        "boot",
         "cause",
         "checked_ms",
         "denied",
@@ -429,6 +431,7 @@ class NodeState:
         "reached",
         "refused_ms",
         "release",
+        "release_ms",
         "responded_ms",
         "responded_req",
         "round_trip_ms",
@@ -466,6 +469,8 @@ class NodeState:
         self.cause = ""  # why there is no connection, if the driver knows
         self.unknown = False  # its host name does not resolve
         self.release: int = UNKNOWN
+        self.release_ms = -1  # when a check last had a response
+        self.boot = 0  # of its latest frame on the general path
         self.checked_ms = -1  # since when a check of its release has had no response
 
     def __repr__(self) -> str:
@@ -555,6 +560,12 @@ class NodeState:
         elif was_unsupported:
             self.alive()
         return list(self.blocked_ops)
+
+    def on_boot(self, now_ms: int, boot: int) -> None:
+        """Discard the result of a check if the node has restarted since."""
+        if self.boot and self.release in (SUPPORTED, UNSUPPORTED):
+            self.set_release(now_ms, UNREPORTED)
+        self.boot = boot
 
     def reset(self) -> None:
         """Forget the requests and the health of the node that had this address before."""

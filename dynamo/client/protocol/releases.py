@@ -3,7 +3,7 @@
 A write waits until there is evidence for the release of its node:
 
     evidence                                          `NodeState.release`
-    the node's own RING response has `older`          SUPPORTED
+    the node's own RING response has `older`          CURRENT
     another node's has it, and omits this node there  REPORTED, which is enough too
     another node's lists it in `locked_out`           UNSUPPORTED
     its response to a get has `expiry_origin`         SUPPORTED, and otherwise UNSUPPORTED
@@ -11,7 +11,12 @@ A write waits until there is evidence for the release of its node:
 A ring of this release thus needs no additional request, except after a broken connection. The get
 is needed because 0.9.0 and 0.10.0 send the same RING response, and a status needs another role.
 
-An unsupported node is avoided. A write fails only if it has no other node to use.
+An unsupported node is avoided. A write fails only if it has no other node to use, and only after a
+check of its own, because the node may have been upgraded.
+
+An idle blocking client does not notice a reconnection. If a node is replaced with an older release
+meanwhile, one write can reach it before its response shows that. `Expiry.of` therefore also refuses
+to base a write on such a node's response.
 """
 
 from __future__ import annotations
@@ -20,6 +25,7 @@ from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import (
     CLIENT,
+    CURRENT,
     DISCONNECTED,
     REPORTED,
     SUPPORTED,
@@ -57,7 +63,7 @@ class NodeReleases:
 
     def hold(self, now_ms: int, op: Op, node: NodeState) -> bool:
         """Check a node's release for a write, or fail it. Return False if a check timed out."""
-        if node.release == UNSUPPORTED:
+        if node.release == UNSUPPORTED and node.release_ms >= op.started_ms:
             self._operations.end(now_ms, op, error=outcomes.unsupported(op, node))
             return True
         has_via = bool(self._discovery.via)
@@ -93,25 +99,31 @@ class NodeReleases:
 
     def on_read(self, now_ms: int, node: NodeState, response: m.GetOk) -> list[Op]:
         """Process the response to a check. Return the operations to route again."""
-        return node.set_release(
-            now_ms, UNSUPPORTED if response.expiry_origin is None else SUPPORTED
-        )
+        node.release_ms, node.checked_ms = now_ms, -1
+        node.set_release(now_ms, UNSUPPORTED if response.expiry_origin is None else SUPPORTED)
+        return list(node.blocked_ops)
 
     def on_ring(self, now_ms: int, node: NodeState, response: m.Message) -> list[Op]:
         """Process the response to a RING request. Return the operations to route again."""
-        if not isinstance(response, m.RingIs) or response.older is None:
-            is_outdated = node.release in (DISCONNECTED, REPORTED)
+        if not isinstance(response, m.RingIs):
+            return node.set_release(now_ms, UNREPORTED) if node.release == DISCONNECTED else []
+        if response.older is None:
+            is_outdated = node.release in (DISCONNECTED, REPORTED, CURRENT)
             return node.set_release(now_ms, UNREPORTED) if is_outdated else []
-        ops = node.set_release(now_ms, SUPPORTED)
+        ops = node.set_release(now_ms, CURRENT)
         members = {} if self._discovery.ring is None else self._discovery.ring.by_name
-        listed = [x[0] for x in response.members if isinstance(x, list | tuple) and x]
         for name, member in members.items():
-            if member.release == SUPPORTED:
-                continue
             if name in response.locked_out:
                 ops += member.set_release(now_ms, UNSUPPORTED)
+            elif member.release == SUPPORTED:
+                continue
             elif name in response.older or member.release == UNSUPPORTED:
                 ops += member.set_release(now_ms, UNREPORTED)
-            elif member.release == UNKNOWN and name in listed:
+            elif member.release == UNKNOWN and _is_listed(name, response):
                 ops += member.set_release(now_ms, REPORTED)
         return ops
+
+
+def _is_listed(name: str, ring: m.RingIs) -> bool:
+    """Whether a response has this member. That of an outdated node may not."""
+    return any(isinstance(member, list) and member[:1] == [name] for member in ring.members)

@@ -176,15 +176,15 @@ class ResponseHandler:
         self._updates.check_recreated(now_ms, node, max((x.req for x in responses), default=0))
 
 
-def decode_responses(frame: bytes, tag: bytes) -> tuple[bytes, str, list[Any]]:
-    """Return a frame's tag, sender and messages. Another ring may only say which it is."""
+def decode_responses(frame: bytes, tag: bytes) -> tuple[bytes, str, int, list[Any]]:
+    """Return a frame's tag, sender, boot and messages. Another ring may only say which it is."""
     try:
-        sender, _, _, messages = frames.decode_frame(frame, tag, m.TO_CLIENT)
+        sender, boot, _, messages = frames.decode_frame(frame, tag, m.TO_CLIENT)
     except Malformed as error:
         if error.reason != "cluster":
             raise
-        sender, _, _, messages = frames.decode_frame(frame, b"", m.TO_CLIENT)
+        sender, boot, _, messages = frames.decode_frame(frame, b"", m.TO_CLIENT)
         if tag != NO_TAG and not any(type(x) in (m.RingIs, m.OtherRing) for x in messages):
             raise
         tag = frames.frame_tag(frame)
-    return tag, sender, messages
+    return tag, sender, boot, messages

@@ -28,7 +28,7 @@ def stored(*values: Any) -> list[list[Any]]:
 
 
 def get_ok(context: bytes, *values: Any) -> Message:
-    return m.GetOk(1, context, stored(*values), ["n1", "n2"])
+    return m.GetOk(1, context, stored(*values), ["n1", "n2"], expiry_origin=0)
 
 
 def put_ok(context: bytes, *siblings: Any) -> Message:

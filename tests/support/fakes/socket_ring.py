@@ -184,10 +184,12 @@ class SocketFakeRing:
             values = [[stamp, value]] if value else []
             context = b"ctx%d" % stamp
             if not message.flags & m.DIRECT:
-                return m.GetOk(message.req, context, values, [name])
+                return m.GetOk(message.req, context, values, [name], expiry_origin=0)
             if message.flags & m.BRIEF:
                 context, values = b"", []
-            return m.GetOk(message.req, context, values, [name], 1 << 10 | 2, b"%d" % stamp)
+            return m.GetOk(
+                message.req, context, values, [name], 1 << 10 | 2, b"%d" % stamp, expiry_origin=0
+            )
         raise AssertionError(f"unexpected {type(message).__name__} from the client")
 
 
