@@ -1145,6 +1145,7 @@ def test_sent_crdt_update_is_retried_only_on_the_same_node() -> None:
     harness.wait(300)
     attempts += tries(harness)
     harness.session.lost(harness.now, A1)
+    harness.answer_probe(A1)
     attempts += tries(harness)
     assert [(address, message.attempt) for address, message in attempts] == [
         (A1, 0),

@@ -151,6 +151,18 @@ def test_a_node_is_checked_again_after_its_connection_broke(restarted, checks):
     assert nodes.addresses(m.Put) == ([] if restarted == OLD else [A1])
 
 
+def test_a_write_moves_on_at_once_from_a_restarted_node_that_is_not_ready():
+    nodes = Nodes(NEW, NEW, NEW, NEW)
+    nodes.session.lost(nodes.now, A1)
+    nodes.session.reachable(nodes.now, A1)
+    respond = nodes.respond
+    nodes.respond = lambda to, x: failed(x.req, m.NOT_READY) if to == A1 else respond(to, x)
+    op = nodes.put()
+    nodes.run()
+    assert (op.error, nodes.addresses(m.Put)) == (None, [A2])
+    assert op.ended_ms - op.started_ms <= 10
+
+
 @pytest.mark.parametrize(("fault", "took_ms"), [("silent", 300), ("refusing", 150), ("lost", 0)])
 def test_a_write_moves_on_if_the_check_gets_no_response(fault, took_ms):
     nodes = Nodes(PREVIOUS, PREVIOUS, PREVIOUS, PREVIOUS)

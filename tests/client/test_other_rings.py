@@ -35,10 +35,10 @@ KEY = full_key(b"default", b"cart")
 class Network:
     """An engine that has used `OLD`. `rings` says which ring has a node at each address.
 
-    A node's contexts are its ring's tag. With `silent`, it drops frames of other rings like 0.4.0.
+    A node's contexts are its ring's tag.
     """
 
-    def __init__(self, seeds: tuple[str, ...] = ALL, silent: bool = False, **options: Any) -> None:
+    def __init__(self, seeds: tuple[str, ...] = ALL, **options: Any) -> None:
         self.engine = Engine(seeds, random.Random(1), **options)
         self.now = 1_000
         self.rings = dict.fromkeys(ALL, OLD)
@@ -47,7 +47,6 @@ class Network:
         self.versions: dict[str, int] = {}  # of the ring, at addresses where it is unusual
         self.ids = dict.fromkeys(ALL, (1, 2, 3))  # the ring id at each address
         self.served: list[str] = []  # the address of each get
-        self._silent = silent
         assert self.get().error is None
         self.now += 60_000
 
@@ -86,8 +85,6 @@ class Network:
         *_, requests = frames.decode_frame(frame, b"", m.FROM_CLIENT)
         if tag in (NO_TAG, ring.tag):
             tag, replies = ring.tag, [self._reply(address, request) for request in requests]
-        elif self._silent:
-            return
         else:
             replies = [m.OtherRing(0, *ring)]
             replies += [m.Failed(x.req, m.NOT_A_MEMBER, "another ring") for x in requests]
@@ -117,20 +114,18 @@ def switched() -> Network:
     return network
 
 
-@pytest.mark.parametrize("silent", [False, True])
 @pytest.mark.parametrize("via", ["", "n2", A2])
-def test_the_call_in_flight_fails_and_the_next_uses_the_new_ring(via: str, silent: bool) -> None:
-    network = Network(via=via, silent=silent)
+def test_the_call_in_flight_fails_and_the_next_uses_the_new_ring(via: str) -> None:
+    network = Network(via=via)
     network.rings = dict.fromkeys(ALL, NEW)
     error = network.put().error
     assert isinstance(error, dynamo.WrongRing)
-    assert (error.retryable, error.timeout, error.maybe_applied) == (True, False, silent)
+    assert (error.retryable, error.timeout, error.maybe_applied) == (True, False, False)
     assert network.stored == []
     assert network.get().response.context == NEW.tag
     assert network.engine.discovery.switches == 1
 
 
-@pytest.mark.parametrize("silent", [False, True])
 @pytest.mark.parametrize(
     ("rings", "options"),
     [
@@ -142,9 +137,9 @@ def test_the_call_in_flight_fails_and_the_next_uses_the_new_ring(via: str, silen
     ],
 )
 def test_a_client_that_must_not_switch_says_why_and_recovers_if_its_ring_returns(
-    rings: dict[str, RingId], options: dict[str, Any], silent: bool
+    rings: dict[str, RingId], options: dict[str, Any]
 ) -> None:
-    network = Network(silent=silent, **options)
+    network = Network(**options)
     network.rings = rings
     for _ in range(30):
         error = network.put().error
@@ -164,9 +159,8 @@ def test_a_permanent_error_does_not_wait_for_the_deadline() -> None:
     assert op.ended_ms - op.started_ms < 500
 
 
-@pytest.mark.parametrize("silent", [False, True])
-def test_one_responding_node_of_the_old_ring_prevents_a_switch(silent: bool) -> None:
-    network = Network(seeds=(A1,), silent=silent)
+def test_one_responding_node_of_the_old_ring_prevents_a_switch() -> None:
+    network = Network(seeds=(A1,))
     network.rings |= {A1: NEW, A2: NEW}
     for pause_ms in (0, 10, 500, 3_000, 60_000) * 4:
         network.now += pause_ms

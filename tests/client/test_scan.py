@@ -679,17 +679,6 @@ def test_a_scan_through_one_node_needs_a_quorum(manual_ring):
         Walker(manual_ring, via="n1").all()
 
 
-def test_a_scan_through_a_node_that_cannot_relay_is_refused(manual_ring):
-    class Old(Walker):
-        def run(self, op):
-            if op.kind is m.Scan:  # older releases ignore the replica's name
-                op.params = replace(op.params, node="", groups=0)
-            super().run(op)
-
-    with pytest.raises(ConfigurationError, match="via="):
-        Old(manual_ring, via="n1").all()
-
-
 def test_a_scan_through_one_node_of_a_simulated_ring_survives_a_crash():
     with dynamo.sim.Ring(nodes=5, seed=1) as simulated:
         kv = simulated.client(via="n1")

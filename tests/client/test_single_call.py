@@ -32,14 +32,14 @@ def response_to(request, rng, address):
     values = [] if request.flags & m.BRIEF else [[1, b"value"]]
     checksum = b"other" if rng.random() < 0.03 else b"same"
     name = "another" if request.req % 40 == 0 else MEMBERS[ADDRESSES.index(address)][0]
-    return m.GetOk(request.req, b"context", values, [name], part, checksum)
+    return m.GetOk(request.req, b"context", values, [name], part, checksum, expiry_origin=0)
 
 
 def history(seed):
     """Run random calls and faults, and return everything that nodes and callers can observe."""
     rng, harness = random.Random(seed), EngineHarness(direct=True)
     engine, pending, ops, log = harness.session, [], [], []
-    for _ in range(400):
+    for _ in range(1_000):
         roll = rng.random()
         if roll < (0.03 if engine.in_flight else 0.7):
             key, timeout_ms = full_key(b"b", b"%d" % rng.randrange(5)), rng.choice([3, 90, 900])

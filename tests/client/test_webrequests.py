@@ -68,7 +68,7 @@ from django.http import HttpResponse
 from django.test import Client
 from django.urls import path
 import django, dynamo
-from dynamo.client import callers
+from dynamo.client.causality import callers
 from dynamo.testing import FakeClient
 django.setup()
 kv = FakeClient()

@@ -104,15 +104,20 @@ class NodeReleases:
         return list(node.blocked_ops)
 
     def on_ring(self, now_ms: int, node: NodeState, response: m.Message) -> list[Op]:
-        """Process the response to a RING request. Return the operations to route again."""
+        """Apply what a response to RING shows about its sender. Return as `on_read` does."""
         if not isinstance(response, m.RingIs):
             return node.set_release(now_ms, UNREPORTED) if node.release == DISCONNECTED else []
         if response.older is None:
             is_outdated = node.release in (DISCONNECTED, REPORTED, CURRENT)
             return node.set_release(now_ms, UNREPORTED) if is_outdated else []
-        ops = node.set_release(now_ms, CURRENT)
-        members = {} if self._discovery.ring is None else self._discovery.ring.by_name
-        for name, member in members.items():
+        return node.set_release(now_ms, CURRENT)
+
+    def on_members(self, now_ms: int, response: m.RingIs) -> list[Op]:
+        """Apply what it shows about the other members, once the ring has been updated."""
+        ops: list[Op] = []
+        if self._discovery.ring is None or response.older is None:
+            return ops
+        for name, member in self._discovery.ring.by_name.items():
             if name in response.locked_out:
                 ops += member.set_release(now_ms, UNSUPPORTED)
             elif member.release == SUPPORTED:

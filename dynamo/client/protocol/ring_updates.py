@@ -54,7 +54,9 @@ class RingUpdates:
         operations.compact_metrics()  # here, because such a response comes about once a second
         if isinstance(message, m.RingIs) and discovery.is_other_ring(now_ms, message):
             node.outside(now_ms)
+            self._router.route_all(now_ms, list(node.blocked_ops))
             return
+        self._router.route_all(now_ms, self.releases.on_ring(now_ms, node, message))
         if self._refusals.record(now_ms, node, message):
             if self._refusals.is_final(now_ms, node):
                 self._leave_site(now_ms)
@@ -70,7 +72,7 @@ class RingUpdates:
                 self._attempts.shorten(now_ms, down)
             self.slow.learn(now_ms, node, message.slow)
             self._attempts.learn_hedge_delay(message)
-        self._router.route_all(now_ms, self.releases.on_ring(now_ms, node, message))
+            self._router.route_all(now_ms, self.releases.on_members(now_ms, message))
         if not is_changed and not (operations.parked and discovery.ring):
             return
         if is_first and isinstance(message, m.RingIs):

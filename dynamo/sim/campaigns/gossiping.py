@@ -28,6 +28,7 @@ from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import IN, RUNNING, DesiredStatus, Goal, NodeRecord, Task
 from dynamo.core.cluster.planner import tie_of
+from dynamo.core.cluster.releases import Releases
 from dynamo.core.cluster.ring import COPYING, SWITCHED, Member, advanced, proposal
 
 TAG = b"a crowd!"
@@ -66,6 +67,9 @@ class _AllUp:
     """A failure detector that reports every peer as up."""
 
     peers_not_up = 0
+
+    def __init__(self) -> None:
+        self.locked_out: set[str] = set()
 
     def state(self, name: str) -> str:
         return UP
@@ -106,6 +110,7 @@ class GossipNode:
         context = NodeContext(config, cluster.name, cluster.store, rng)
         context.add(cluster)
         context.add(cast(FailureDetector, _AllUp()), FailureDetector)
+        context.add(Releases(context))
         self.outbox = context.outbox
         self.gossip = Gossip(context, seeds)
         self.timer_ms = -1
