@@ -18,7 +18,7 @@ EMPTY, RESTORED, STARTED, OTHER_DATA = "empty", "restored", "started", "other da
 
 
 class BackupPart(NamedTuple):
-    """A node's part of a backup. Earlier releases record no `run`."""
+    """A node's part of a backup. `run` is empty if its manifest has none."""
 
     run: str
     checksum: str  # of its manifest
@@ -45,8 +45,7 @@ def _is_unfinished(nodes: Sequence[NodeState], parts: Mapping[str, BackupPart]) 
     is_recorded = any(node.restoring == parts[node.name].checksum for node in nodes)
     if states == {STARTED}:  # if a node has stopped since, the record is outdated
         return is_recorded and all(node.is_running for node in nodes)
-    # The script of 0.9.0 leaves no record, but starts no node until it has restored all.
-    return is_recorded or states == {STARTED, RESTORED}
+    return is_recorded
 
 
 def plan_restore(placements: Sequence[Placement], parts: Mapping[str, BackupPart]) -> RestorePlan:

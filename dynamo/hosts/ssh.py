@@ -24,7 +24,7 @@ OPTIONS = (
 )
 SOCKET_DIRECTORY_CHARS_MAX = 70  # a socket's path, with the suffix of `ssh`, is limited to 104
 CLOSE_S = 5
-# A command first waits for those of an interrupted run, also of the script of 0.9.0.
+# A command first waits for those of an interrupted run.
 PRELUDE = "set -e; umask 077; exec 9> /run/dynamo-hosts.lock; flock 9; umask 022; cd /\n"
 
 WriteInput = Callable[[IO[bytes]], object]

@@ -17,7 +17,7 @@ from dynamo.hosts.ring import verify
 from dynamo.hosts.run import Run
 from dynamo.server.backups.manifest import CONFIG_FILE, MANIFEST, PART, BackupError, read_manifest
 
-START_ADVICE = ("Once every node", "Next: ")  # from `dynamo restore`, by release
+START_ADVICE = "Once every node"  # from `dynamo restore`
 WITHOUT_FILES = (
     "Without the original ring's files, see `dynamo docs disaster-recovery#every-machine-is-lost`"
 )

@@ -111,7 +111,7 @@ def test_the_wheel_has_every_file_of_the_package_and_none_from_an_earlier_build(
     subprocess.run([sys.executable, *command.split()], cwd=tmp_path, env=env, check=True)
     with zipfile.ZipFile(next((tmp_path / "wheels").iterdir())) as wheel:
         shipped = {name for name in wheel.namelist() if ".dist-info/" not in name}
-    assert shipped == {*files, f"dynamo_ring-{dynamo.__version__}.data/scripts/dynamo-hosts.sh"}
+    assert shipped == files
 
 
 @pytest.mark.net

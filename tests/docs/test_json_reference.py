@@ -33,7 +33,7 @@ pytestmark = pytest.mark.thorough
 # Objects and fields that `test_real_output_matches_the_reference` does not see, with the reason.
 NOT_SEEN = {
     r"Demo\w*\..*": "tests/demo/test_demo.py checks them",
-    r"(Hosts\w+|DependencyChange)\..*": "tests/deploy/test_hosts_script.py checks them",
+    r"(Hosts\w+|DependencyChange)\..*": "tests/deploy/test_hosts_steps.py checks them",
     r"(CorruptKey|UnreadableRange|StoredKey)\..*": "they need a corrupt disk",
     r"Loss\.estimate": "it needs a corrupt disk",
     r"Duplicate\..*": "they need a duplicate process",

@@ -212,7 +212,7 @@ def restore_plan(states, record=""):
     [
         ("empty empty empty", "", "n1 n2 n3"),
         ("restored empty empty", "", "n2 n3"),
-        ("running restored restored", "", ""),  # the script of 0.9.0 leaves no record
+        ("running restored restored", "checksum", ""),
         ("running stopped restored", "checksum", ""),
         ("running empty empty", "checksum", "n2 n3"),  # the first host has rebooted
         ("running running running", "checksum", ""),
@@ -232,6 +232,7 @@ def test_an_unfinished_restore_is_continued(states, record, restored):
         ("running running running", ""),
         ("stopped stopped empty", ""),
         ("running restored empty", ""),
+        ("running restored restored", ""),
         ("stopped stopped stopped", "checksum"),
         ("running running running", "of another backup"),
         ("restored restored other", "checksum"),

@@ -16,10 +16,9 @@ import click
 from dynamo.admin import suggest
 from dynamo.admin.consequences import Risk
 from dynamo.admin.progress import ProgressCallback, ProgressReport
-from dynamo.cli.change import hosts_script
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import YES
-from dynamo.cli.common.shared import CONTEXT, DURATION, Function, Shell, command
+from dynamo.cli.common.shared import CONTEXT, DURATION, CommandGroup, Function, Shell, command
 from dynamo.client.formatting import escaped, join_words
 
 if TYPE_CHECKING:
@@ -78,7 +77,7 @@ def _common_options(checks: str) -> Callable[[Function], Function]:
 
 
 @click.group(
-    cls=hosts_script.ScriptGroup,
+    cls=CommandGroup,
     context_settings=CONTEXT,
     invoke_without_command=True,
     examples="""
@@ -265,8 +264,7 @@ def _run(
     from dynamo.hosts.ring import Ring
     from dynamo.hosts.run import Options, Run
 
-    default_users = ("root", "") if hosts_script.is_running() else ("", "root")
-    options = Options(action, (user,) if user else default_users, skip, dry_run)
+    options = Options(action, (user,) if user else ("", "root"), skip, dry_run)
     with _interrupted_by_signals(), Run(options, Ring(shell.connection), _Reporter(shell)) as run:
         yield run
     if shell.json:

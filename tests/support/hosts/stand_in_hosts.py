@@ -18,7 +18,6 @@ from pathlib import Path
 from zlib import crc32
 
 STATE = "/var/lib/dynamo"
-SCRIPT = Path(__file__).parents[3] / "dynamo/deploy/dynamo-hosts.sh"
 ON_HOST = re.compile(r"/(?:var/lib/dynamo|opt/dynamo|etc/systemd|run/dynamo-hosts)")
 ADDRESS_WITH_PORT = re.compile(r"\b10\.0\.0\.(\d+:\d)")
 
@@ -30,7 +29,6 @@ def install(folder: Path) -> None:
         command = f'exec "{sys.executable}" -I -S "{__file__}" {name} "$@"'
         launcher.write_text(f'#!/bin/sh\nexport HOSTS="{folder.parent}/hosts"\n{command}\n')
         launcher.chmod(0o755)
-    (folder / SCRIPT.name).symlink_to(SCRIPT)
 
 
 def on_loopback(text: str, folder: Path) -> str:

@@ -1,4 +1,4 @@
-"""The steps of `dynamo hosts` and `dynamo-hosts.sh` on stand-in hosts, without real nodes.
+"""The steps of `dynamo hosts` on stand-in hosts, without real nodes.
 
 `tests/hosts` tests the decisions alone. The runbook tests in `tests/docs` and `tests/system` use
 real nodes.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import subprocess
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
@@ -17,7 +16,6 @@ from unittest.mock import Mock
 import pytest
 
 from dynamo.admin.errors import Unhealthy
-from dynamo.cli.change import hosts_script
 from dynamo.cli.main import main
 from dynamo.client.errors import ConnectionFailed
 from dynamo.hosts import lock, ring, rolling, starting
@@ -58,7 +56,7 @@ shift 2; exec dynamo "$@"
 IGNORED = ("dynamo config", "dynamo version", "systemctl list", "systemctl daemon", "journalctl")
 
 
-class ScriptFakeRing:
+class LoggingFakeRing:
     """Logs the requests of a run, like the programs on the hosts."""
 
     is_named = True
@@ -118,8 +116,8 @@ class ScriptFakeRing:
 
 class Workstation:
     def __init__(self, folder: Path, patch: pytest.MonkeyPatch, capsys) -> None:
-        self.folder, self._patch, self._capsys = folder, patch, capsys
-        self.ring, self.failing = ScriptFakeRing(self), ""
+        self.folder, self._capsys = folder, capsys
+        self.ring, self.failing = LoggingFakeRing(self), ""
         patch.setenv("PATH", shell_environment(folder / "bin", None)["PATH"])
         patch.setattr(ring, "Ring", lambda connection: self.ring)
         patch.setattr(rolling, "verify", self.ring.verify)
@@ -133,7 +131,7 @@ class Workstation:
         install_pip(folder, [*HOSTS.values()])
         for name in HOSTS:
             write_program(self.host(name) / "opt/dynamo/bin/python", PYTHON)
-        self.old, self.new = (write_wheel(folder, x, f"code of {x}") for x in ("0.9", "1.0"))
+        self.old, self.new = (write_wheel(folder, x, f"code of {x}") for x in ("0.10", "1.0"))
         assert main(["config", "init", "prod", "--hosts", ",".join(HOSTS.values())]) == 0
         self.ring.id = json.loads(Path("prod/cluster.secret").read_text())["id"]
         for name in ("n1", "n2", "n3.part"):
@@ -156,16 +154,13 @@ class Workstation:
                 shutil.copy(Path("prod", file), self.file(name, file))
             self.unit(name).touch()
 
-    def run(self, line: str, code: int = 0, failing: str = "", as_script: bool = True) -> list[str]:
+    def run(self, line: str, code: int = 0, failing: str = "") -> list[str]:
         """Run a command, and return the calls that check or change something."""
         (self.folder / "calls").write_text("")
         (self.folder / "failing").write_text(failing and f"^{failing}")
         self.failing = failing
         self._capsys.readouterr()
-        with self._patch.context() as patch:
-            if as_script:
-                patch.setenv(hosts_script.VARIABLE, "1")
-            exit_code = main(["hosts", *line.split()])
+        exit_code = main(["hosts", *line.split()])
         self.output, self.error = (" ".join(x.split()) for x in self._capsys.readouterr())
         assert exit_code == code, self.output + self.error
         calls = (self.folder / "calls").read_text().replace(f"{self.folder}/", "").splitlines()
@@ -213,7 +208,7 @@ def test_the_nodes_of_a_host_are_upgraded_together_once_and_downgraded_on_reques
     assert running.run(f"upgrade {running.new}") == [*PREPARE, *FIRST, *SECOND]
     assert (running.host("n2") / "etc/systemd/system/dynamo@.service").read_text()
     assert running.run(f"upgrade {running.new}") == []
-    assert running.run(f"upgrade {running.old}", code=1) == []
+    assert running.run(f"upgrade {running.old}", code=8) == []
     downgrade = running.run(f"downgrade {running.old}")
     assert downgrade == [*PREPARE, *FIRST, REPAIR, *SECOND, REPAIR]
 
@@ -221,7 +216,7 @@ def test_the_nodes_of_a_host_are_upgraded_together_once_and_downgraded_on_reques
 @pytest.mark.heavy
 def test_another_build_of_the_installed_release_is_installed(running):
     running.run(f"upgrade {running.new} n1")
-    Path(running.new).write_text("compiled")
+    Path(running.new).write_text("another build")
     assert running.run(f"upgrade {running.new} n1") == [*PREPARE, *FIRST]
 
 
@@ -233,17 +228,24 @@ def test_a_failed_check_stops_no_node_and_leaves_no_trial(running, failing):
 
 
 @pytest.mark.parametrize(
-    "line", ["upgrade {new} n2", "restart n9", "upgrade empty", "upgrade {bad}", "restart n1@db2"]
+    ("line", "code"),
+    [
+        ("upgrade {new} n2", 8),
+        ("restart n9", 8),
+        ("upgrade empty", 8),
+        ("upgrade {bad}", 1),
+        ("restart n1@db2", 8),
+    ],
 )
-def test_a_shared_installation_or_an_unusable_argument_stops_no_node(running, line):
+def test_a_shared_installation_or_an_unusable_argument_stops_no_node(running, line, code):
     line = line.format(new=running.new, bad=write_wheel(running.folder, "1.1", ""))
-    assert {*running.run(line, code=1)} <= {*PREPARE}
+    assert {*running.run(line, code)} <= {*PREPARE}
 
 
 @pytest.mark.parametrize("line", ["restart", "downgrade {old}"])
 def test_no_node_stops_if_the_last_one_would_not_start_again(running, line):
     line, failing = line.format(old=running.old), "dynamo config check .*n3"
-    assert running.run(line, 8, failing, as_script=False) == [HEALTH]
+    assert running.run(line, 8, failing) == [HEALTH]
     assert "n3 would not start again on db2" in running.error
 
 
@@ -256,25 +258,25 @@ def test_an_interrupted_upgrade_leaves_no_trial(running, monkeypatch):
 
 def test_no_node_of_another_ring_is_stopped(running):
     running.ring.id = "staging"
-    assert running.run("restart n1@db1", 8, as_script=False) == []
+    assert running.run("restart n1@db1", 8) == []
 
 
 @pytest.mark.heavy
 def test_a_rerun_starts_a_stopped_host_before_it_needs_a_healthy_ring(running):
     running.run(f"upgrade {running.new}", 1, "systemctl start dynamo@n2")
-    assert running.run("restart", code=1) == []
+    assert running.run("restart", code=8) == []
     assert running.run(f"upgrade {running.new}") == SECOND[1:]
 
 
 @pytest.mark.heavy
 def test_a_host_that_was_started_by_hand_comes_first_but_after_the_backup(running):
     running.run("restart", 1, "systemctl start dynamo@n2")
-    assert running.run(f"upgrade {running.new}", code=1) == []
+    assert running.run(f"upgrade {running.new}", code=8) == []
     running.start_all()
     assert running.run(f"upgrade {running.new}") == [WAIT, *PREPARE[1:], *SECOND, *FIRST]
 
 
-def test_a_restart_that_the_script_of_0_9_left_unfinished_is_continued(running):
+def test_an_unfinished_restart_is_continued(running):
     running.unit("n1").unlink()
     (marker := running.host("n1") / "var/lib/dynamo-unfinished").write_text("restart\n")
     assert running.run("restart n1") == FIRST[1:]
@@ -282,7 +284,7 @@ def test_a_restart_that_the_script_of_0_9_left_unfinished_is_continued(running):
 
 
 def test_nodes_can_be_named_with_their_hosts_and_checks_can_be_skipped(running):
-    line = f"--skip backup upgrade {running.new} n1@db1 --skip health --skip quorum"
+    line = f"upgrade {running.new} n1@db1 --skip backup --skip health --skip quorum"
     assert running.run(line, failing="status") == FIRST[1:3]
 
 
@@ -321,7 +323,7 @@ def test_a_run_is_refused_while_another_has_any_member_host(running, monkeypatch
     with closing(Connections([""], lambda login: None)) as hosts:
         with closing(lock.HostLock(hosts.to("db2"), "restart by ada")) as other:
             other.acquire()
-            assert running.run("restart n1", 8, as_script=False) == []
+            assert running.run("restart n1", 8) == []
             assert "restart by ada" in running.error
             running.run("start prod/n2.toml")
         assert running.run("restart n1") == [HEALTH, *FIRST]
@@ -338,39 +340,25 @@ def test_the_lock_of_a_run_that_sends_no_heartbeat_ends(running, monkeypatch):
             assert running.run("restart n1") == [HEALTH, *FIRST]
 
 
-# --- the script -----------------------------------------------------------------------------------
+def test_options_set_the_wait_and_the_directory_of_the_backup(running):
+    assert running.run(f"upgrade {running.new} n1 --wait 7s --backups elsewhere")[-1] == "health 7"
+    assert "elsewhere/before-1.0-" in running.output
+
+
+# --- all actions ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    "line", ["", "start", "stop", "restart --skip", "restart --skip all", "-x", "restore saved"]
+    "line", ["start", "stop", "restart --skip", "restart --skip all", "-x", "restore saved"]
 )
 def test_an_invalid_command_line_is_a_usage_error(workstation, line):
     assert workstation.run(line, code=2) == []
 
 
-def test_the_script_passes_its_arguments_and_exit_code(tmp_path):
-    environment = shell_environment(tmp_path / "bin", None)
-    command = ["dynamo-hosts.sh", "--skip", "health", "start", "--", "no such.toml"]
-    done = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True)
-    assert (done.returncode, "no such.toml" in done.stderr) == (1, True)
-
-
-def test_the_script_reads_its_variables(running, monkeypatch):
-    monkeypatch.setenv("BACKUPS", "elsewhere")
-    monkeypatch.setenv("TIMEOUT", "7")
-    assert running.run(f"upgrade {running.new} n1")[-1] == "health 7"
-    assert "elsewhere/before-1.0-" in running.output
-    monkeypatch.setenv("TIMEOUT", "7m")
-    assert running.run("restart", code=1) == []
-
-
-@pytest.mark.parametrize(
-    ("line", "as_script", "code"),
-    [("restart", True, 255), ("start prod/n1.toml", True, 1), ("restart", False, 1)],
-)
-def test_a_dead_host_is_named(workstation, line, as_script, code):
+@pytest.mark.parametrize("line", ["restart", "start prod/n1.toml"])
+def test_a_dead_host_is_named(workstation, line):
     write_program(workstation.folder / "bin/ssh", "#!/bin/sh\necho timed out >&2; exit 255\n")
-    assert workstation.run(line, code, as_script=as_script) == []
+    assert workstation.run(line, code=1) == []
     assert "db1" in workstation.error
 
 
@@ -385,7 +373,7 @@ def test_a_node_is_added_only_to_its_own_healthy_ring(workstation):
     ]
     assert workstation.file("n1", "n1.key").stat().st_mode & 0o777 == 0o600
     workstation.ring.id = "staging"
-    assert workstation.run("add prod/n2.toml", code=1) == []
+    assert workstation.run("add prod/n2.toml", code=8) == []
 
 
 def test_a_host_keeps_its_secret_and_the_files_that_are_replaced(workstation):
@@ -409,7 +397,7 @@ def test_no_file_is_replaced_if_any_host_rejects_the_new_ones(running):
     before = running.snapshot()
     for name in ("n1", "n2"):
         Path(f"prod/{name}.toml").write_text(Path(f"prod/{name}.toml").read_text() + "# edited\n")
-    assert running.run("start prod/n1.toml prod/n2.toml", 1, "dynamo config check n2") == []
+    assert running.run("start prod/n1.toml prod/n2.toml", 8, "dynamo config check n2") == []
     assert running.snapshot() == before
     running.run("start prod/n1.toml prod/n3.toml --json")
     assert json.loads(running.output)["needs_restart"] == ["n1"]
@@ -426,28 +414,28 @@ def test_a_failed_first_start_removes_only_what_it_has_created(workstation):
 def test_a_node_that_responds_is_not_started_on_another_host(running):
     file = Path("prod/n1.toml")
     file.write_text(file.read_text().replace('"db1:', '"db4:'))
-    assert running.run("start prod/n1.toml", code=1) == []
+    assert running.run("start prod/n1.toml", code=8) == []
     assert "duplicate" in running.error
 
 
 @pytest.mark.parametrize("line", ["start prod/n1.toml prod/n2.toml", "restore saved prod"])
 def test_nothing_changes_if_any_host_belongs_to_another_ring(workstation, line):
     workstation.file("n2", "cluster.secret").write_text('{"id": "other"}')
-    assert {*workstation.run(line, code=1)} <= {"verify"}
+    assert {*workstation.run(line, code=8)} <= {"verify"}
     assert os.listdir(workstation.file("n1", "")) == []
 
 
 def test_a_missing_disk_is_not_replaced_by_a_directory(workstation, tmp_path):
     file = Path("prod/n1.toml")
     file.write_text(file.read_text().replace('dir = "n1"', f'dir = "{tmp_path}/disk/n1"'))
-    assert workstation.run("start prod/n1.toml", code=1) == []
+    assert workstation.run("start prod/n1.toml", code=8) == []
     assert not (tmp_path / "disk").exists()
 
 
 def test_a_path_in_a_file_never_becomes_a_command(workstation):
     file = Path("prod/n1.toml")
     file.write_text(file.read_text().replace('dir = "n1"', 'dir = "n1; true"'))
-    assert workstation.run("start prod/n1.toml", code=1) == []
+    assert workstation.run("start prod/n1.toml", code=8) == []
     assert "unsupported characters" in workstation.error
 
 
@@ -461,7 +449,7 @@ def restore(workstation, *arguments):
 
 @pytest.mark.heavy
 def test_no_node_starts_until_all_are_restored_without_a_warning(workstation):
-    assert restore(workstation, 1, "verify") == []
+    assert restore(workstation, 8, "verify") == []
     assert restore(workstation, 1, "dynamo restore .*n2") == ["restore n1.toml", "restore n2.toml"]
     Path("warning").write_text("WARNING: the key is unknown")
     assert restore(workstation, 1) == ["restore n2.toml"]
@@ -473,12 +461,12 @@ def test_no_node_starts_until_all_are_restored_without_a_warning(workstation):
 def test_a_restore_is_continued_until_it_has_finished_and_then_refused(workstation):
     restore(workstation, 1, "systemctl start dynamo@n2")
     assert restore(workstation) == ["start dynamo@n1", "start dynamo@n2"]
-    assert restore(workstation, 1) == []
+    assert restore(workstation, 8) == []
     assert "n2 has run on db2 since it was restored" in workstation.error
 
 
 def test_no_node_is_restored_if_any_has_data(workstation):
     workstation.file("n2", "n2").mkdir()
     workstation.file("n2", "n2/table").touch()
-    assert restore(workstation, 1) == []
+    assert restore(workstation, 8) == []
     assert "n2 has data on db2" in workstation.error
