@@ -9,6 +9,8 @@ from base64 import b64decode
 from collections.abc import Mapping, Sequence
 from shlex import quote
 
+from packaging.utils import canonicalize_name
+
 from dynamo.hosts.model import (
     PACKAGES,
     RESTORING,
@@ -23,7 +25,6 @@ from dynamo.hosts.model import (
     Placement,
 )
 from dynamo.hosts.node_files import ConfigText, ring_identity
-from dynamo.hosts.releases import normalized_name
 from dynamo.hosts.ssh import Connection
 from dynamo.server.backups.manifest import RESTORED
 
@@ -73,7 +74,7 @@ def _observe(connection: Connection, nodes: Mapping[str, NodeFiles | None]) -> H
         running=tuple(name for name, state in units.items() if state == "active"),
         is_prepared=bool(facts["prepared"]),
         unfinished=facts["unfinished"].decode().strip(),
-        packages={normalized_name(name): version for name, version in packages},
+        packages={canonicalize_name(name): version for name, version in packages},
         wheel_checksum=checksum[1] if checksum else "",
         login=connection.login,
         uses_sudo=connection.uses_sudo,

@@ -14,10 +14,12 @@ from pathlib import Path
 from shlex import quote
 from typing import NamedTuple
 
+from packaging.utils import canonicalize_name
+
 from dynamo.admin.progress import ProgressCallback
 from dynamo.hosts.changes import archive
 from dynamo.hosts.model import PACKAGES, UNITS, VENV, HostError, HostRefused, HostState, check_plain
-from dynamo.hosts.releases import is_dynamo, normalized_name, release_order
+from dynamo.hosts.releases import is_dynamo, release_order
 from dynamo.hosts.ssh import Connection, WriteInput
 
 TRIAL = f"{VENV}-trial"
@@ -55,7 +57,7 @@ def read_wheel(path: Path) -> Wheel:
         raise HostRefused(f"there is no wheel {path}", code="not_found")
     files = sorted(path.glob("*.whl")) if path.is_dir() else [path]
     names = {file: _FILE_NAME.fullmatch(file.name) for file in files}
-    own = {file: x for file, x in names.items() if x and is_dynamo(normalized_name(x[1]))}
+    own = {file: x for file, x in names.items() if x and is_dynamo(canonicalize_name(x[1]))}
     if len(own) != 1:
         problem = "must have exactly one" if path.is_dir() else "is not a"
         raise HostRefused(f"{path} {problem} wheel of dynamo", code="invalid_request")
@@ -71,7 +73,7 @@ def read_wheel(path: Path) -> Wheel:
 def dependency_changes(report: str, installed: Mapping[str, str]) -> list[DependencyChange]:
     """Return the dependencies in the installation report of pip."""
     packages = [item["metadata"] for item in json.loads(report[report.index("{") :])["install"]]
-    versions = {normalized_name(package["name"]): package["version"] for package in packages}
+    versions = {canonicalize_name(package["name"]): package["version"] for package in packages}
     names = sorted(name for name in versions if not is_dynamo(name))
     return [DependencyChange(name, installed.get(name), versions[name]) for name in names]
 

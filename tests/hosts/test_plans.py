@@ -33,7 +33,10 @@ def test_releases_are_ordered_as_pip_orders_them():
     versions += "0.9.1 0.10 1!0.1"
     keys = [*map(release_order, versions.split())]
     assert keys == sorted({*keys})
-    assert release_order("1.0.0+compiled") == release_order("1")
+    assert release_order("1.0.0+patched") == release_order("1")
+    with pytest.raises(HostRefused) as caught:
+        release_order("latest")
+    assert caught.value.code == "invalid_request"
 
 
 @pytest.mark.parametrize(
