@@ -13,11 +13,11 @@ A run observes the hosts and the ring, decides on its steps, and then performs t
     changes        the commands that check a node's files, and that change a host
     wheels         tries and installs a wheel
     node_files     reads a node's files on the workstation
-    ring           the checks, backups and repairs that a run requests from the ring
+    ring           the checks and backups that a run requests from the ring
     run            what all runs share: options, output and the loop over the steps
     starting       performs `start`, `add` and `restore`
     rolling        performs `restart`, `upgrade` and `downgrade`
 
-A host may have an earlier release, or a broken installation. Commands for a host therefore use only
-the shell, GNU coreutils, util-linux, tar, systemd, pip, and commands that every release has.
+A host may have another release, or a broken installation. Commands for a host therefore use only
+the shell, GNU coreutils, util-linux, tar, systemd, pip, and commands that 0.10.0 has.
 """

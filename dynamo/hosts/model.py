@@ -178,7 +178,6 @@ class Kind(StrEnum):
     RESTART = "restart"
     INSTALL = "install and restart"
     AWAIT_HEALTH = "wait for health"
-    REPAIR = "repair"
     FINISH = "finish"
 
 

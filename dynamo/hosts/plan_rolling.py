@@ -6,13 +6,15 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from dynamo.client.formatting import join_words
+from dynamo.core.version import OLDEST_SUPPORTED, is_supported
 from dynamo.hosts.model import STATE, HostRefused, HostState, Kind, RingView, Step, check_plain
 from dynamo.hosts.plan_start import SKIP_FILES, check_not_elsewhere
-from dynamo.hosts.releases import is_dynamo, release_order
+from dynamo.hosts.releases import is_dynamo, refuses_old_nodes, release_order
 
 RESTART, UPGRADE, DOWNGRADE = "restart", "upgrade", "downgrade"
 # The progress of a host. An earlier run has left it STOPPED or STARTED, and has not finished it.
 PENDING, STOPPED, STARTED, DONE = "pending", "stopped", "started", "done"
+OLDER_RINGS = "`dynamo docs upgrade-notes#older-rings`"
 
 
 class Goal(NamedTuple):
@@ -55,6 +57,97 @@ def hosts_to_lock(selected: Mapping[str, Sequence[str]], ring: RingView | None) 
     members = ring.members.items() if ring else ()
     others = {x.host for name, x in members if x.release is not None and name not in names}
     return sorted({*selected, *others})
+
+
+def check_wheel(goal: Goal) -> None:
+    """Reject the wheel of an unsupported release."""
+    if not is_supported(goal.release):
+        raise HostRefused(
+            f"the wheel has {goal.release}, but the oldest supported release is {OLDEST_SUPPORTED}",
+            hint="See `dynamo docs upgrade-notes#conditions-for-a-downgrade`",
+            code="old_version",
+        )
+
+
+def check_running_releases(goal: Goal, ring: RingView | None, names: Sequence[str]) -> None:
+    """Reject the installation of a wheel for these nodes if a member runs an old release."""
+    old = [
+        f"{name} runs {member.release}"
+        for name, member in (ring.members.items() if ring else ())
+        if member.release and not is_supported(member.release)
+        if name in names or concerns_all_members(goal)
+    ]
+    if old:
+        raise _old_ring_refusal(old)
+
+
+def check_releases(
+    goal: Goal, ring: RingView | None, selected: Sequence[HostState], others: Sequence[HostState]
+) -> None:
+    """Reject the installation of a wheel if a node has, or may have, an old release.
+
+    `others` are the reachable hosts of the members that are not selected, if those matter.
+    """
+    check_running_releases(goal, ring, [name for host in selected for name in host.names])
+    hosts = [*selected, *others]
+    old = [
+        f"{host.address} has installed {release} for {join_words(host.names)}"
+        for host in hosts
+        for release in _installed_releases(host)
+        if not is_supported(release)
+    ]
+    if old:
+        raise _old_ring_refusal(old)
+    if goal.action == UPGRADE and ring and not _has_begun(ring, hosts):
+        _check_all_respond(goal, ring, selected)
+
+
+def concerns_all_members(goal: Goal) -> bool:
+    """Whether the releases of the nodes that are not selected matter.
+
+    They do not for a downgrade that undoes an upgrade beside old nodes, made by other means.
+    """
+    return goal.action == UPGRADE or refuses_old_nodes(goal.release)
+
+
+def _installed_releases(host: HostState) -> list[str]:
+    return [release for package, release in host.packages.items() if is_dynamo(package)]
+
+
+def _old_ring_refusal(old: Sequence[str]) -> HostRefused:
+    return HostRefused(
+        f"nothing was changed, because this release needs {OLDEST_SUPPORTED} or later on every "
+        f"node: {'; '.join(old)}",
+        hint=f"Either upgrade to {OLDEST_SUPPORTED} first, with the commands of "
+        f"{OLDEST_SUPPORTED}, or stop all nodes and start them with this release. See "
+        f"{OLDER_RINGS}",
+        code="old_version",
+    )
+
+
+def _has_begun(ring: RingView, hosts: Sequence[HostState]) -> bool:
+    """Whether an upgrade is under way or has ended, so that a refusal would protect nothing."""
+    releases = [member.release for member in ring.members.values() if member.release]
+    releases += [release for host in hosts for release in _installed_releases(host)]
+    return any(map(refuses_old_nodes, releases)) or any(x.unfinished == UPGRADE for x in hosts)
+
+
+def _check_all_respond(goal: Goal, ring: RingView, selected: Sequence[HostState]) -> None:
+    """Reject an upgrade that would leave out a member that is down.
+
+    Whatever its host has installed, the other nodes may remember it with an old release. They
+    would then keep features off that the upgraded nodes use.
+    """
+    if "health" not in goal.skipped and not any(host.unfinished for host in selected):
+        return  # the first step waits for all members
+    names = {name for host in selected for name in host.names}
+    if down := [x for x in ring.members if x not in names and not ring.is_responding(x)]:
+        raise HostRefused(
+            f"nothing was changed, because {join_words(down)} did not respond, and may have a "
+            f"release before {OLDEST_SUPPORTED}",
+            hint=f"Start or remove each member that is down. See {OLDER_RINGS}",
+            code="node_down",
+        )
 
 
 def check_membership(host: HostState, ring: RingView | None) -> None:
@@ -117,16 +210,14 @@ def _check_installation(host: HostState, goal: Goal) -> None:
         if name not in host.names:
             message = f"{name} shares the installation on {host.address}"
             raise HostRefused(message, hint=f"Also name it, as {name}@{host.address}")
-    for package, installed in host.packages.items():
-        if not is_dynamo(package) or goal.action == DOWNGRADE:
-            continue
-        if release_order(installed) > release_order(goal.release):
+    for installed in _installed_releases(host):
+        if goal.action == UPGRADE and release_order(installed) > release_order(goal.release):
             message = f"{host.address} has the newer release {installed}"
             raise HostRefused(message, hint="See `dynamo docs restart-and-upgrade#downgrading`")
 
 
 def _runs_wheel(host: HostState, goal: Goal, ring: RingView | None) -> bool:
-    """The checksum also tells a compiled wheel from a plain one."""
+    """The checksum also tells two builds of one release apart."""
     members = ring.members if ring else {}
     releases = {members[name].release if name in members else None for name in host.names}
     return host.wheel_checksum == goal.checksum and releases == {goal.release.partition("+")[0]}
@@ -145,8 +236,7 @@ def plan_rolling(hosts: Sequence[HostState], goal: Goal, ring: RingView | None) 
     trial = [Kind.TRY_WHEEL] if has_wheel else []
     checks = [*trial, *([] if "files" in goal.skipped else [Kind.CHECK_FILES])]
     restart = [Kind.CHECK_QUORUM, Kind.INSTALL if has_wheel else Kind.RESTART]
-    finish = [] if "health" in goal.skipped else [Kind.AWAIT_HEALTH]
-    finish += [Kind.REPAIR, Kind.FINISH] if goal.action == DOWNGRADE else [Kind.FINISH]
+    finish = [Kind.FINISH] if "health" in goal.skipped else [Kind.AWAIT_HEALTH, Kind.FINISH]
 
     # The ring cannot become healthy without these hosts, and the earlier run has backed it up.
     steps = _steps(stopped, [*trial, *restart]) + _steps(stopped, finish)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from packaging.version import InvalidVersion, Version
 
+from dynamo.core.version import OLDEST_SUPPORTED
 from dynamo.hosts.model import HostRefused
 
 
@@ -13,6 +14,11 @@ def release_order(version: str) -> Version:
         return Version(Version(version).public)
     except InvalidVersion:
         raise HostRefused(f"{version!r} is not a valid version", code="invalid_request") from None
+
+
+def refuses_old_nodes(version: str) -> bool:
+    """Whether a release is later than the oldest supported one, which works with older nodes."""
+    return release_order(version).release[:2] > Version(OLDEST_SUPPORTED).release[:2]
 
 
 def is_dynamo(package: str) -> bool:

@@ -1,4 +1,4 @@
-"""The checks, backups and repairs that a run requests from the ring."""
+"""The checks and backups that a run requests from the ring."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from dynamo.admin.health.findings import HEALTHY
 from dynamo.admin.health.report import await_health
 from dynamo.admin.key_changes import check_admission
 from dynamo.admin.progress import ProgressCallback
-from dynamo.admin.repair import REPAIR_S, run_repair, select_partitions
 from dynamo.admin.survey import Survey, collect_survey, describe_versions
 from dynamo.admin.transport import ACCEPTED, UNKNOWN_KEY, AdminTransport
 from dynamo.backups.fetch import fetch_backups
@@ -127,19 +126,6 @@ class Ring:
         if result.errors:
             reasons = "; ".join(f"{name}: {error}" for name, error in result.errors.items())
             raise Unhealthy(f"the backup in {directory} is incomplete ({reasons})")
-
-    def repair(self, progress: ProgressCallback) -> str:
-        """Sync all replicas, and describe the result. Raises Unhealthy if some still differ."""
-        survey = collect_survey(self._connection)
-        partitions = select_partitions(survey, None, None)
-        outcome = run_repair(
-            self._connection, survey, partitions, scrub=False, timeout=REPAIR_S, progress=progress
-        )
-        if not outcome.ok:
-            hint = f"See `{suggest.command('repair')}`, and then run the command again"
-            raise Unhealthy("some replicas differ after the repair, or keys are lost", hint=hint)
-        count = plural(len(partitions), "partition is", "partitions are")
-        return f"{count} in sync on all replicas."
 
     def describe_versions(self) -> str:
         """Return "" if the ring cannot be queried."""

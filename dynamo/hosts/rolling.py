@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,6 +13,7 @@ from dynamo.admin.consequences import Risk
 from dynamo.admin.errors import Unhealthy
 from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import join_words
+from dynamo.core.version import OLDEST_SUPPORTED
 from dynamo.hosts import changes, plan_rolling, wheels
 from dynamo.hosts.model import HostError, HostState, HostUnreachable, Kind, RingView, Step
 from dynamo.hosts.observe import observe_host
@@ -31,14 +33,20 @@ class RollingOptions(NamedTuple):
 
 def roll(run: Run, names: Sequence[str], options: RollingOptions) -> None:
     """Restart the hosts of these nodes, by default all members, and install the wheel, if any."""
-    ring = _first_view(run, names)
-    selected = plan_rolling.select_hosts(names, ring)
-    _lock(run, selected, ring)
-    ring = run.ring.optional_view()  # the commands of an interrupted run have ended meanwhile
-    hosts = [observe_host(run.hosts.to(host), nodes) for host, nodes in selected.items()]
     goal = plan_rolling.Goal(run.options.action, run.options.skipped)
     if options.wheel:
         goal = goal._replace(release=options.wheel.release, checksum=options.wheel.checksum)
+        plan_rolling.check_wheel(goal)
+    ring = _first_view(run, names)
+    selected = plan_rolling.select_hosts(names, ring)
+    if options.wheel:
+        plan_rolling.check_running_releases(goal, ring, [*chain(*selected.values())])
+    unlocked = _lock(run, selected, ring)
+    # The commands of an interrupted run have ended meanwhile.
+    first_view, ring = ring, run.ring.optional_view()
+    hosts = [observe_host(run.hosts.to(host), nodes) for host, nodes in selected.items()]
+    if options.wheel:
+        _check_releases(run, goal, ring or first_view, hosts, unlocked)
     plan = plan_rolling.plan_rolling(hosts, goal, ring)
     for host, progress in plan.progress.items():
         if progress == plan_rolling.DONE:
@@ -65,7 +73,8 @@ def _first_view(run: Run, names: Sequence[str]) -> RingView | None:
         raise HostError(f"no member list: {error}", hint=hint) from error
 
 
-def _lock(run: Run, selected: Mapping[str, Sequence[str]], ring: RingView | None) -> None:
+def _lock(run: Run, selected: Mapping[str, Sequence[str]], ring: RingView | None) -> list[str]:
+    """Lock the hosts, and return those that are not selected and could not be locked."""
     for host, names in selected.items():
         try:
             run.hosts.to(host)
@@ -78,6 +87,7 @@ def _lock(run: Run, selected: Mapping[str, Sequence[str]], ring: RingView | None
                 hint="Bring it back, or see `dynamo docs disaster-recovery`. To continue without "
                 "it, name the other nodes, and add --skip health",
             ) from None
+    unlocked = []
     for host in plan_rolling.hosts_to_lock(selected, ring):
         try:
             run.lock([host])
@@ -86,6 +96,30 @@ def _lock(run: Run, selected: Mapping[str, Sequence[str]], ring: RingView | None
                 raise
             effect = f"another run on {host} would not be noticed: {error}"
             run.reporter.warn(Risk(effect, "Make sure that nobody else restarts nodes meanwhile"))
+            unlocked.append(host)
+    return unlocked
+
+
+def _check_releases(
+    run: Run,
+    goal: plan_rolling.Goal,
+    ring: RingView | None,
+    selected: Sequence[HostState],
+    unlocked: Sequence[str],
+) -> None:
+    """Check the selected hosts, and those of the other members as far as they can be reached."""
+    others, concerns_all = [], plan_rolling.concerns_all_members(goal)
+    names = {name for host in selected for name in host.names}
+    if ring and concerns_all and (rest := [x for x in ring.members if x not in names]):
+        for host, nodes in plan_rolling.select_hosts(rest, ring).items():
+            if host not in unlocked:
+                with suppress(HostError):
+                    others.append(observe_host(run.hosts.to(host), nodes))
+    plan_rolling.check_releases(goal, ring, selected, others)
+    if ring is None and concerns_all:
+        effect = "no node responds, so only the releases on the named hosts were checked"
+        advice = f"Make sure that any other member has {OLDEST_SUPPORTED} or later"
+        run.reporter.warn(Risk(effect, advice))
 
 
 class _Roller:
@@ -107,7 +141,6 @@ class _Roller:
             Kind.RESTART: self._restart,
             Kind.INSTALL: self._restart,
             Kind.AWAIT_HEALTH: self._await_health,
-            Kind.REPAIR: self._repair,
             Kind.FINISH: self._finish,
         }
 
@@ -202,11 +235,6 @@ class _Roller:
 
     def _await_health(self, _: Step) -> None:
         self._run.ring.await_health(self._options.wait_s, self._run.reporter.waiting())
-
-    def _repair(self, _: Step) -> None:
-        with self._run.reporter.progress() as progress:
-            summary = self._run.ring.repair(progress)
-        self._say(summary)
 
     def _finish(self, step: Step) -> None:
         changes.finish_host(self._run.hosts.to(step.host), step.nodes)

@@ -65,6 +65,7 @@ class LoggingFakeRing:
         self._workstation = workstation
         self.id = ""
         self.valid_keys: list[bytes] = []
+        self.releases = dict.fromkeys(HOSTS, "0.10.0")
 
     def log(self, call: str) -> None:
         with open(self._workstation.folder / "calls", "a") as calls:
@@ -76,10 +77,17 @@ class LoggingFakeRing:
         if self._workstation.failing == "status":
             raise ConnectionFailed("no node reachable", {})
         members = {
-            name: Member(host, "1.0" if self._workstation.unit(name).exists() else None)
+            name: Member(
+                host, self._release(name) if self._workstation.unit(name).exists() else None
+            )
             for name, host in HOSTS.items()
         }
         return RingView(SecretIdentity(self.id), members)
+
+    def _release(self, name: str) -> str:
+        """A node runs the wheel that its host has installed, if any."""
+        wheel = self._workstation.host(name) / "installed"
+        return wheel.read_text().split()[-1] if wheel.exists() else self.releases[name]
 
     optional_view = ring.Ring.optional_view
 
@@ -105,10 +113,6 @@ class LoggingFakeRing:
     def verify(self, directory, progress):
         self.log("verify")
         return "intact"
-
-    def repair(self, progress):
-        self.log("repair")
-        return "in sync"
 
     def describe_versions(self):
         return ""
@@ -147,6 +151,10 @@ class Workstation:
 
     def file(self, node: str, name: str) -> Path:
         return Path(f"{self.host(node)}{STATE}", name)
+
+    def install(self, name: str, release: str) -> None:
+        packages = self.host(name) / "opt/dynamo/lib/python3/site-packages"
+        (packages / f"dynamo_ring-{release}.dist-info").mkdir(parents=True)
 
     def start_all(self) -> None:
         for name in HOSTS:
@@ -194,7 +202,7 @@ def restart_of(*names):
     ]
 
 
-HEALTH, WAIT, REPAIR = "health 30", "health 900", "repair"
+HEALTH, WAIT = "health 30", "health 900"
 PREPARE = [HEALTH, "backup", "verify"]
 FIRST, SECOND = restart_of("n1"), restart_of("n2", "n3")
 
@@ -209,14 +217,13 @@ def test_the_nodes_of_a_host_are_upgraded_together_once_and_downgraded_on_reques
     assert (running.host("n2") / "etc/systemd/system/dynamo@.service").read_text()
     assert running.run(f"upgrade {running.new}") == []
     assert running.run(f"upgrade {running.old}", code=8) == []
-    downgrade = running.run(f"downgrade {running.old}")
-    assert downgrade == [*PREPARE, *FIRST, REPAIR, *SECOND, REPAIR]
+    assert running.run(f"downgrade {running.old}") == [*PREPARE, *FIRST, *SECOND]
 
 
 @pytest.mark.heavy
 def test_another_build_of_the_installed_release_is_installed(running):
     running.run(f"upgrade {running.new} n1")
-    Path(running.new).write_text("another build")
+    Path(running.new).write_text("another build of 1.0")
     assert running.run(f"upgrade {running.new} n1") == [*PREPARE, *FIRST]
 
 
@@ -286,6 +293,7 @@ def test_an_unfinished_restart_is_continued(running):
 def test_nodes_can_be_named_with_their_hosts_and_checks_can_be_skipped(running):
     line = f"upgrade {running.new} n1@db1 --skip backup --skip health --skip quorum"
     assert running.run(line, failing="status") == FIRST[1:3]
+    assert "only the releases on the named hosts were checked" in running.error
 
 
 def test_skipping_a_quorum_check_that_would_fail_is_a_risk(running):
@@ -343,6 +351,78 @@ def test_the_lock_of_a_run_that_sends_no_heartbeat_ends(running, monkeypatch):
 def test_options_set_the_wait_and_the_directory_of_the_backup(running):
     assert running.run(f"upgrade {running.new} n1 --wait 7s --backups elsewhere")[-1] == "health 7"
     assert "elsewhere/before-1.0-" in running.output
+
+
+# --- older releases -------------------------------------------------------------------------------
+
+SKIP_ALL = "--skip health --skip quorum --skip files --skip backup"
+
+
+def refusal(workstation, line, failing=""):
+    """Run a command that must be refused without a change, and return its error."""
+    before = workstation.snapshot()
+    assert workstation.run(f"{line} --json", 8, failing) == []
+    assert workstation.snapshot() == before
+    return json.loads(workstation.error)
+
+
+@pytest.mark.parametrize("arguments", ["", "n1", f"n1@db1 {SKIP_ALL}", "--dry-run"])
+@pytest.mark.parametrize("place", ["node", "host", "host of a stopped node"])
+def test_no_host_is_upgraded_if_any_node_or_host_has_an_old_release(running, place, arguments):
+    if place == "node":
+        running.ring.releases["n3"] = "0.9.0"
+    else:
+        running.install("n3", "0.9.0")
+    if place == "host of a stopped node":
+        running.unit("n2").unlink()
+        running.unit("n3").unlink()
+    error = refusal(running, f"upgrade {running.new} {arguments}")
+    assert error["code"] == "old_version"
+    for text in ("n3", "0.9.0", "commands of 0.10.0", "stop all", "upgrade-notes#older-rings"):
+        assert text in running.error
+    assert "n1" not in running.error
+
+
+def test_an_old_installation_is_refused_if_no_node_responds(running):
+    running.install("n1", "0.9.0")
+    error = refusal(running, f"upgrade {running.new} n1@db1 {SKIP_ALL}", failing="status")
+    assert error["code"] == "old_version"
+
+
+def test_an_old_ring_is_refused_without_logging_in(running):
+    running.ring.releases["n3"] = "0.9.0"
+    write_program(running.folder / "bin/ssh", "#!/bin/sh\nexit 255\n")
+    assert refusal(running, f"upgrade {running.new}")["code"] == "old_version"
+
+
+def test_an_upgrade_does_not_begin_without_a_member_that_is_down(running):
+    running.unit("n3").unlink()
+    assert refusal(running, f"upgrade {running.new} n1 {SKIP_ALL}")["code"] == "node_down"
+    assert "n3" in running.error
+
+
+def test_a_failed_step_is_continued_although_another_member_has_gone_down(running):
+    running.run(f"upgrade {running.new}", 1, "systemctl start dynamo@n1")
+    running.unit("n3").unlink()
+    assert running.run(f"upgrade {running.new} n1 --skip health") == FIRST[1:3]
+
+
+@pytest.mark.parametrize("action", ["upgrade", "downgrade"])
+def test_a_wheel_of_an_old_release_is_refused(running, action):
+    wheel = write_wheel(running.folder, "0.9.0", "code of 0.9.0")
+    assert refusal(running, f"{action} {wheel} {SKIP_ALL}")["code"] == "old_version"
+
+
+def test_a_host_that_was_upgraded_beside_old_nodes_can_only_be_downgraded(running):
+    running.ring.releases = {"n1": "1.0", "n2": "0.9.0", "n3": "0.9.0"}
+    for line in (f"{running.new} n1", running.old):
+        assert refusal(running, f"downgrade {line} {SKIP_ALL}")["code"] == "old_version"
+    assert running.run(f"downgrade {running.old} n1 {SKIP_ALL}") == FIRST[:3]
+
+
+def test_an_old_ring_can_be_restarted(running):
+    running.ring.releases["n1"] = "0.9.0"
+    assert running.run("restart n1") == [HEALTH, *FIRST]
 
 
 # --- all actions ----------------------------------------------------------------------------------

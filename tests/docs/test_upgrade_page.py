@@ -6,20 +6,28 @@ The hosts and pip are stand-ins. `tests/system/test_systemd_hosts.py` uses real 
 from __future__ import annotations
 
 import subprocess
-from contextlib import closing
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
 import dynamo
 from tests.support import ROOT
-from tests.support.builds.releases import RELEASES, code_of
+from tests.support.builds.releases import PREVIOUS, RELEASES, code_of
 from tests.support.docs.pages import THREE_HOSTS, commands, shell_environment, three_hosts
 from tests.support.docs.procedures import Terminal, section
 from tests.support.docs.upgrade_runbook import (
     CURRENT,
+    FULL_STOP,
     PAGE,
-    PREVIOUS,
+    PLACE_WHEELS,
+    UNSUPPORTED,
+    check_refusals,
+    check_release,
     follow_the_page,
     inline_commands,
     shown_commands,
@@ -45,11 +53,10 @@ class Workstation(Terminal):
 
     def __init__(self, folder: Path, release: str) -> None:
         environment = shell_environment(folder / "bin", None)
-        previous = code_of(RELEASES[PREVIOUS])
-        write_wheel(folder, PREVIOUS, previous)
+        write_wheel(folder, PREVIOUS, code_of(RELEASES[PREVIOUS]))
         write_wheel(folder, CURRENT, ROOT)
         install_pip(folder, [f"10.0.0.{number}" for number in (1, 2, 3)])
-        start_with_release(folder, previous if release == PREVIOUS else ROOT)
+        start_with_release(folder, ROOT if release == CURRENT else code_of(RELEASES[release]))
         super().__init__(folder, ["bash"], environment | {"DYNAMO_CLUSTER_PARTITIONS": "8"})
         self.expected: dict[str, int | None] = {}
 
@@ -90,6 +97,30 @@ class Workstation(Terminal):
                     kv.put(key, value, context=context)
         self.expected |= changes
 
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Overwrite some keys meanwhile. No call may fail, and no write may be lost."""
+        stop, written = threading.Event(), {}
+
+        def write(kv: dynamo.Client) -> None:
+            number = 0
+            while not stop.wait(0.05):
+                key, number = f"busy{number % 50}", number + 1
+                read = kv.read(key)
+                assert read.siblings == ([written[key]] if key in written else [])
+                kv.put(key, number, context=read.context)
+                written[key] = number
+
+        with self._client() as kv, ThreadPoolExecutor() as pool:
+            writer = pool.submit(write, kv)
+            try:
+                yield
+            finally:
+                stop.set()
+            writer.result()
+        assert max(written.values()) > 100
+        self.expected |= written
+
     def verify(self) -> None:
         with self._client() as kv:
             stored = {key: kv.read(key, r="all").siblings for key in self.expected}
@@ -106,7 +137,37 @@ class Workstation(Terminal):
 def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(tmp_path: Path) -> None:
     with closing(Workstation(tmp_path, PREVIOUS)) as workstation:
         workstation.deploy()
-        follow_the_page(workstation)
+        with workstation.writing():
+            follow_the_page(workstation)
+        workstation.verify()
+
+
+@pytest.mark.heavy
+@pytest.mark.net
+@pytest.mark.timeout(900)
+def test_an_older_ring_is_refused_and_then_upgraded_with_a_full_stop(tmp_path: Path) -> None:
+    stop, _, start = commands(section(PAGE, FULL_STOP))
+    with closing(Workstation(tmp_path, UNSUPPORTED)) as workstation:
+        old = f"PYTHONPATH={code_of(RELEASES[UNSUPPORTED])} {sys.executable} -P -m dynamo"
+        *setup, connect = (block.text.rstrip("\n") for block in three_hosts())
+        workstation.run("\n".join([*setup, connect.replace("dynamo health", f"{old} health")]))
+        workstation.run(f"{old} put 7 tea --bucket carts; {PLACE_WHEELS}")
+
+        def host_state() -> object:
+            places = ("hosts/*/*", "hosts/*/opt/**", "hosts/*/var/lib/*")
+            return {path for x in places for path in tmp_path.glob(x)}, workstation.process_ids()
+
+        before = host_state()
+        check_refusals(workstation)
+        assert host_state() == before
+
+        workstation.run(stop.text.rstrip("\n"))
+        install = "/opt/dynamo/bin/pip install new-wheel/*.whl"
+        workstation.run(f"for i in 1 2 3; do ssh root@10.0.0.$i '{install}'; done")
+        workstation.run(start.text.rstrip("\n"))
+        workstation.write()
+        check_release(workstation, CURRENT)
+        assert workstation.run("dynamo get 7 --bucket carts").strip() == "tea"
 
 
 @pytest.mark.heavy

@@ -71,6 +71,27 @@ def test_a_host_is_done_only_if_its_nodes_run_the_wheel():
     assert plan_rolling.host_progress(installed, UPGRADE, outdated) == "pending"
 
 
+@pytest.mark.parametrize(
+    ("selected", "running", "skipped", "is_refused"),
+    [
+        ([host()], "0.10.0", ["health"], True),
+        ([host()], "0.10.0", [], False),  # the health check refuses it
+        ([host(node(unit="inactive"), unfinished="restart")], "0.10.0", ["backup"], True),
+        ([host(), host(node("n3", unit="inactive"))], "0.10.0", ["health"], False),
+        ([host(unfinished="upgrade")], "0.10.0", ["health"], False),
+        ([host(packages={"dynamo-ring": "0.11.0"})], "0.10.0", ["health"], False),
+        ([host()], "0.11.0", ["health"], False),
+    ],
+)
+def test_a_member_that_is_down_prevents_only_the_beginning_of_an_upgrade(
+    selected, running, skipped, is_refused
+):
+    releases = {"n1": "0.10.0", "n2": running, "n3": None}
+    ring = replace(RING, members={x: Member(f"host-{x}", y) for x, y in releases.items()})
+    with pytest.raises(HostRefused, match="n3 did not respond") if is_refused else nullcontext():
+        plan_rolling.check_releases(UPGRADE._replace(skipped=skipped), ring, selected, [])
+
+
 def test_every_host_is_checked_and_the_ring_is_backed_up_before_the_first_stop():
     steps = plan_rolling.plan_rolling([host(node(x)) for x in NAMES], UPGRADE, RING).steps
     kinds = [step.kind for step in steps]

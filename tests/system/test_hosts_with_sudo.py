@@ -10,8 +10,9 @@ import sys
 
 import pytest
 
+from tests.support.builds.releases import PREVIOUS
 from tests.support.docs.pages import THREE_HOSTS
-from tests.support.docs.upgrade_runbook import CURRENT, PREVIOUS
+from tests.support.docs.upgrade_runbook import CURRENT
 from tests.support.hosts.debian_hosts import debian_hosts as debian_hosts
 from tests.system.workstation import WORKSTATION, Operator, text_of
 from tests.system.workstation import operator as operator
@@ -20,7 +21,6 @@ pytestmark = [pytest.mark.net, pytest.mark.heavy, pytest.mark.timeout(3600)]
 
 START = "dynamo hosts start prod/n1.toml prod/n2.toml prod/n3.toml"
 ACCEPTED, REJECTED = "rich==13.9.4", "sortedcontainers==2.3.0"  # by the wheel
-WITH_SHELL_SCRIPT = "0.9.0"
 # Runs a command on a terminal, and types the password when it is asked for.
 TYPIST = """
 import os, pty, sys
@@ -135,45 +135,45 @@ def test_every_action_continues_after_an_interruption_and_loses_nothing(operator
         assert operator.hosts.run(number, "ls /home/ops; ls -A /run | grep files || true") == ""
 
 
-def use_earlier_script(operator: Operator) -> None:
-    """Deploy nodes with SQLite, with the release of the shell script on every machine."""
-    assert PREVIOUS == WITH_SHELL_SCRIPT, "`build_wheels` must also build that release"
-    operator.install(WORKSTATION, WITH_SHELL_SCRIPT)
+def use_previous_release(operator: Operator) -> None:
+    """Deploy nodes with SQLite, with the previous release on every machine."""
+    operator.install(WORKSTATION, PREVIOUS)
     operator.members = (1, 2, 3)
     for number in operator.members:
-        operator.new_host(number, WITH_SHELL_SCRIPT)
-    operator.run("cp /opt/dynamo/bin/dynamo-hosts.sh earlier.sh")
+        operator.new_host(number, PREVIOUS)
     operator.run("dynamo config init prod --engine sqlite --hosts 10.0.0.1,10.0.0.2,10.0.0.3")
-    operator.run("./earlier.sh start prod/n?.toml")
+    operator.run(START)
     operator.type_in(text_of(THREE_HOSTS, "4. Connect an application"))
     operator.write()
 
 
-def upgrade_with_the_earlier_script(operator: Operator) -> None:
-    """The script and the commands are older than the wheel, whose number sorts first as text."""
+def upgrade_with_the_previous_commands(operator: Operator) -> None:
     new, old = (f"{operator.folder}/wheels/dynamo_ring-{x}-*.whl" for x in (CURRENT, PREVIOUS))
     with operator.writing():
-        operator.run(f"./earlier.sh upgrade {new} n1")
+        operator.run(f"dynamo hosts upgrade {new} n1")
         assert f"n1 runs {CURRENT}" in operator.run("dynamo status")
-        assert f"responding nodes run {CURRENT}" in operator.run(f"./earlier.sh upgrade {new}")
-        refusal = operator.run(f"./earlier.sh upgrade {old}", code=1)
+        assert f"responding nodes run {CURRENT}" in operator.run(f"dynamo hosts upgrade {new}")
+        refusal = operator.run(f"dynamo hosts upgrade {old}", code=8)
         assert f"has the newer release {CURRENT}" in refusal
-        assert f"responding nodes run {PREVIOUS}" in operator.run(f"./earlier.sh downgrade {old}")
+        assert f"responding nodes run {PREVIOUS}" in operator.run(f"dynamo hosts downgrade {old}")
     operator.verify()
 
 
-def continue_the_earlier_script(operator: Operator) -> None:
-    operator.run(f"pip install -q {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl")
+def continue_the_previous_commands(operator: Operator) -> None:
+    wheels, previous = f"{operator.folder}/wheels", "/opt/previous/bin/dynamo"
+    operator.run("python3.14 -m venv /opt/previous")
+    operator.run(f"/opt/previous/bin/pip install -q {wheels}/dynamo_ring-{PREVIOUS}-*.whl")
+    operator.run(f"pip install -q {wheels}/dynamo_ring-{CURRENT}-*.whl")
     operator.run("dynamo backup saved --fetch")
     for number in operator.members:
         operator.hosts.run(number, f"systemctl stop dynamo@n{number}; rm -r /var/lib/dynamo/*")
-    operator.interrupt("./earlier.sh restore saved prod", "n1 has started")
-    operator.run("dynamo-hosts.sh restore saved prod && dynamo health --wait 2m")
-    operator.run("dynamo-hosts.sh restore saved prod", code=1)
-    upgrade = f"upgrade {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl n2"
-    operator.interrupt(f"./earlier.sh {upgrade}", "Restarting n2", 0.7)
-    assert "Restarting n2" in operator.run(f"dynamo-hosts.sh {upgrade}")
-    assert "already runs this wheel" in operator.run(f"dynamo-hosts.sh {upgrade}")
+    operator.interrupt(f"{previous} hosts restore saved prod", "n1 has started")
+    operator.run("dynamo hosts restore saved prod && dynamo health --wait 2m")
+    operator.run("dynamo hosts restore saved prod", code=8)
+    upgrade = f"hosts upgrade {wheels}/dynamo_ring-{CURRENT}-*.whl n2"
+    operator.interrupt(f"{previous} {upgrade}", "Restarting n2", 0.7)
+    assert "Restarting n2" in operator.run(f"dynamo {upgrade}")
+    assert "already runs this wheel" in operator.run(f"dynamo {upgrade}")
 
 
 def compete(operator: Operator) -> None:
@@ -207,15 +207,15 @@ def use_wrong_hosts(operator: Operator) -> None:
 
 
 @pytest.mark.slow
-def test_the_earlier_script_upgrades_and_downgrades_the_ring(operator: Operator) -> None:
-    use_earlier_script(operator)
-    upgrade_with_the_earlier_script(operator)
+def test_the_previous_commands_upgrade_and_downgrade_the_ring(operator: Operator) -> None:
+    use_previous_release(operator)
+    upgrade_with_the_previous_commands(operator)
 
 
 @pytest.mark.slow
 def test_earlier_runs_other_operators_and_wrong_hosts_cost_nothing(operator: Operator) -> None:
-    use_earlier_script(operator)
-    continue_the_earlier_script(operator)
+    use_previous_release(operator)
+    continue_the_previous_commands(operator)
     compete(operator)
     use_a_password(operator)
     use_wrong_hosts(operator)

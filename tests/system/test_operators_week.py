@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.builds.releases import code_of
+from tests.support.builds.releases import PREVIOUS, RELEASES, code_of
 from tests.support.hosts.machines import NET, Machines, client_environment
 from tests.support.hosts.machines import machines as machines
 from tests.support.repetitions import slow_after
@@ -37,7 +37,7 @@ def change(machines: Machines, *argv: str) -> None:
 @pytest.mark.parametrize("partitions", slow_after(1, [16, 1024]))
 def test_an_operators_week(machines: Machines, tmp_path: Path, partitions: int) -> None:
     machines.variables["DYNAMO_CLUSTER_PARTITIONS"] = str(partitions)
-    old, run = code_of("01453690"), machines.run
+    old, run = code_of(RELEASES[PREVIOUS]), machines.run
     run("config", "init", "ring", "--hosts", f"{NET}.1,{NET}.2,{NET}.3", key="")
     for number in (1, 2, 3):
         machines.start(number, old)
@@ -51,8 +51,6 @@ def test_an_operators_week(machines: Machines, tmp_path: Path, partitions: int) 
         machines.start(4, old)
         change(machines, "join", "n4")
 
-        assert "needs 0.6.0 or later" in run("backup", "monday", "--fetch", code=5)
-        assert "first upgrade n1, n2" in run("secret", "install", "ring/cluster.secret", code=8)
         for number in (1, 2, 3, 4):
             machines.nodes[f"n{number}"].terminate()
             machines.nodes[f"n{number}"].wait()

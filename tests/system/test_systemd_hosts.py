@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.builds.releases import PREVIOUS
 from tests.support.docs import pages, upgrade_runbook
 from tests.support.docs.pages import DOCS, THREE_HOSTS
 from tests.support.docs.procedures import section
 from tests.support.docs.recovery_steps import Reader
-from tests.support.docs.upgrade_runbook import CURRENT, PREVIOUS
+from tests.support.docs.upgrade_runbook import CURRENT, FULL_STOP, UNSUPPORTED
 from tests.support.hosts.debian_hosts import debian_hosts as debian_hosts
 from tests.system.deploy_output import OUTPUT
 from tests.system.workstation import (
@@ -24,7 +25,7 @@ from tests.system.workstation import (
     WITH_SECOND_DISK,
     WORKSTATION,
     Operator,
-    download_dependencies,
+    build_wheel,
     text_of,
 )
 from tests.system.workstation import operator as operator
@@ -48,7 +49,7 @@ def for_host(number: int, text: str, shown: int = 1) -> str:
 
 
 def deploy(operator: Operator, release: str, with_second_disk: int = WITH_SECOND_DISK) -> str:
-    operator.install(WORKSTATION, CURRENT)  # earlier releases lack `dynamo hosts`
+    operator.install(WORKSTATION, CURRENT)
     for number in (1, 2, 3):
         operator.new_host(number, release)
     printed = operator.type_in(text_of(THREE_HOSTS, "2. Configure"))
@@ -203,26 +204,53 @@ def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(operator: Operato
     operator.verify()
 
 
-def test_hosts_with_an_earlier_python_refuse_the_wheel_until_they_have_moved(operator) -> None:
-    (previous,) = (operator.folder / "wheels").glob(f"dynamo_ring-{PREVIOUS}-*.whl")
-    download_dependencies(previous, "3.11")
+def test_a_change_of_python_loses_nothing(operator: Operator) -> None:
     operator.members = (1, 2, 3)
-    operator.python_of = dict.fromkeys(operator.members, "python3")
     deploy(operator, PREVIOUS)
-    operator.run(f"cp {operator.folder}/wheels/dynamo_ring-*.whl .; {upgrade_runbook.PLACE_WHEELS}")
-    operator.run("scp root@10.0.0.1:/opt/dynamo/bin/dynamo-hosts.sh earlier.sh")
     heading = "Change the Python version"
     before, after = upgrade_runbook.inline_commands(RESTARTS, heading)
     with operator.writing():
-        assert heading in operator.run(upgrade_runbook.UPGRADE, code=1)
-        assert "different Python" in operator.run("./earlier.sh upgrade new-wheel/*.whl", code=1)
-        assert f"responding nodes run {PREVIOUS}" in operator.run("dynamo version")
         for number in operator.members:
             operator.run(for_host(number, before))
             operator.hosts.run(number, for_host(number, text_of(RESTARTS, heading)))
             operator.run(after)
-        operator.run(upgrade_runbook.UPGRADE)
+    upgrade_runbook.check_release(operator, PREVIOUS)
+
+
+def test_an_older_ring_is_refused_and_then_upgraded_with_a_full_stop(operator: Operator) -> None:
+    """Its hosts also have a Python that is too old for this release."""
+    wheels, operator.members = operator.folder / "wheels", (1, 2, 3)
+    build_wheel(wheels, UNSUPPORTED, "3.11")
+    operator.python_of = dict.fromkeys(operator.members, "python3")
+    operator.install(WORKSTATION, UNSUPPORTED)
+    for number in operator.members:
+        operator.new_host(number, UNSUPPORTED)
+    operator.type_in(text_of(THREE_HOSTS, "2. Configure"))
+    operator.run("dynamo-hosts.sh start prod/n?.toml")
+    operator.type_in(text_of(THREE_HOSTS, "4. Connect an application"))
+    operator.write()
+    operator.run("dynamo backup saved --fetch")
+    operator.run(f"cp {wheels}/dynamo_ring-*.whl .; {upgrade_runbook.PLACE_WHEELS}")
+
+    def host_states() -> list[str]:
+        show = "systemctl show -p MainPID dynamo@n*; ls /opt /var/lib; /opt/dynamo/bin/pip freeze"
+        return [operator.hosts.run(number, show) for number in operator.members]
+
+    before = host_states()
+    operator.run(upgrade_runbook.INSTALL)
+    upgrade_runbook.check_refusals(operator)
+    assert host_states() == before
+
+    stop, install, start = (text_of(RESTARTS, FULL_STOP, number=x) for x in range(3))
+    operator.type_in(stop)
+    stopped = f"{upgrade_runbook.UPGRADE} n1@10.0.0.1 --skip health --skip quorum --skip backup"
+    assert f"has installed {UNSUPPORTED}" in " ".join(operator.run(stopped, code=8).split())
+    for number in operator.members:
+        operator.hosts.run(number, install)
+    operator.type_in(start)
     upgrade_runbook.check_release(operator, CURRENT)
+    operator.write()
+    operator.verify()
 
 
 @pytest.mark.parametrize("release", [PREVIOUS, CURRENT])

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
-from tests.support.builds.releases import RELEASES
+from tests.support.builds.releases import PREVIOUS, RELEASES
 from tests.support.docs.pages import THREE_HOSTS, blocks
 from tests.support.docs.procedures import Terminal, section
-from tests.support.docs.upgrade_runbook import CURRENT, PREVIOUS
+from tests.support.docs.upgrade_runbook import CURRENT
 from tests.support.hosts.debian_hosts import DebianHosts
 
 WORKSTATION, WITH_SECOND_DISK = 9, 3
@@ -55,21 +55,17 @@ def download_dependencies(wheel: Path, python_version: str) -> None:
     subprocess.run([*PIP, "download", *options, f"{wheel}[metrics]"], check=True)
 
 
-def build_wheels(folder: Path) -> None:
-    """Build both releases from git, and download their dependencies for the hosts' Python.
-
-    The wheels are not compiled, because this Python may differ from that of the hosts.
-    """
+def build_wheel(folder: Path, release: str, python_version: str = "3.14") -> None:
+    """Build a release from git, and download its dependencies for the hosts' Python."""
     # The index, because the copy that `.ci/run` tests has no commit.
     current = subprocess.check_output(["git", "-C", ROOT, "write-tree"], text=True).strip()
-    for name, tree in (("previous", RELEASES[PREVIOUS]), ("current", current)):
-        source = folder / name
-        source.mkdir(parents=True)
-        packed = subprocess.check_output(["git", "-C", ROOT, "archive", tree])
-        subprocess.run(["tar", "-xC", source], input=packed, check=True)
-        subprocess.run([*PIP, "wheel", "--no-deps", "-w", folder, source], check=True)
-    for wheel in [*folder.glob("dynamo_ring-*.whl")]:
-        download_dependencies(wheel, "3.14")
+    tree, source = current if release == CURRENT else RELEASES[release], folder / release
+    source.mkdir(parents=True)
+    packed = subprocess.check_output(["git", "-C", ROOT, "archive", tree])
+    subprocess.run(["tar", "-xC", source], input=packed, check=True)
+    subprocess.run([*PIP, "wheel", "--no-deps", "-w", folder, source], check=True)
+    (wheel,) = folder.glob(f"dynamo_ring-{release}-*.whl")
+    download_dependencies(wheel, python_version)
 
 
 # Overwrites and deletes its keys until a file appears, and fails if a call does.
@@ -179,7 +175,8 @@ class Operator(Terminal):
 
 @pytest.fixture
 def operator(debian_hosts: DebianHosts) -> Iterator[Operator]:
-    build_wheels(debian_hosts.shared / "wheels")
+    for release in (PREVIOUS, CURRENT):
+        build_wheel(debian_hosts.shared / "wheels", release)
     terminal = Operator(debian_hosts)
     yield terminal
     terminal.close()

@@ -193,6 +193,9 @@ def upgrade(shell: Shell, **options: Any) -> None:
     dependencies, which the hosts then use instead of a package index. A dependency changes only if
     the wheel rejects its installed version, and the command lists those. NODE and the checks are
     those of `restart`. A dry run also tries the wheel, in a temporary directory.
+
+    The command changes nothing if any member runs, or has installed, a release before 0.10.0. See
+    `dynamo docs upgrade-notes#older-rings`.
     """
     _install(shell, "upgrade", **options)
 
@@ -204,7 +207,7 @@ def upgrade(shell: Shell, **options: Any) -> None:
 @BACKUPS
 @_common_options("health, quorum, files or backup")
 def downgrade(shell: Shell, **options: Any) -> None:
-    """Install an earlier release as `upgrade` does, with a repair after each host."""
+    """Install an earlier release as `upgrade` does. It must be 0.10.0 or later."""
     _install(shell, "downgrade", **options)
 
 

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 from typing import Protocol
 
 import dynamo
+from tests.support.builds.releases import PREVIOUS
 from tests.support.docs.pages import DOCS, commands
 from tests.support.docs.procedures import section
 
 PAGE = DOCS / "operating/restart-and-upgrade.md"
-NOTES = DOCS / "operating/upgrade-notes.md"
-CURRENT, PREVIOUS = dynamo.__version__, "0.9.0"
+CURRENT = dynamo.__version__
+UNSUPPORTED = "0.9.0"  # the latest release that needs a full stop
+FULL_STOP = "Upgrade with a full stop"
 # Puts the wheels of the working directory where the page tells the reader to put them.
 PLACE_WHEELS = (
     f"mkdir -p new-wheel old-wheel; cp dynamo_ring-{CURRENT}-*.whl new-wheel; "
@@ -72,7 +75,7 @@ def follow_the_page(operator: Operator) -> None:
     assert "Restarting n2" not in failure
     operator.write()
     operator.run("dynamo hosts restart", code=8)
-    assert "in sync on all replicas" in operator.run(f"{DOWNGRADE} n1")
+    assert "Restarting n1" in operator.run(f"{DOWNGRADE} n1")
     operator.repair_host(1)
     check_release(operator, PREVIOUS)
 
@@ -88,5 +91,14 @@ def follow_the_page(operator: Operator) -> None:
 
     operator.run(DOWNGRADE.replace("downgrade", "upgrade"), code=8)
     operator.write()
-    assert operator.run(DOWNGRADE).count("in sync on all replicas") == 3
+    assert operator.run(DOWNGRADE).count("Restarting n") == 3
     check_release(operator, PREVIOUS)
+
+
+def check_refusals(operator: Operator) -> None:
+    """Try to upgrade a ring with an unsupported release."""
+    for arguments in ("", "n2 --skip health --skip quorum --skip files --skip backup"):
+        error = json.loads(operator.run(f"{UPGRADE} {arguments} --json", code=8))
+        assert error["code"] == "old_version"
+        assert re.findall(rf"(n\d) runs {UNSUPPORTED}", error["message"]) == ["n1", "n2", "n3"]
+    operator.run("test ! -e backups")
