@@ -50,7 +50,7 @@ def obstacle() -> str:
     if sys.version_info[:2] != PYTHON:
         required = ".".join(map(str, PYTHON))
         return f"the baseline applies only to Python {required}, not {platform.python_version()}"
-    return counts.obstacle()
+    return ""
 
 
 def differences(before: Counts, after: Counts) -> list[str]:

@@ -28,7 +28,7 @@ def test_cheap_tests_are_in_the_deepest_matching_directory(file, paths):
     assert cheap_arguments([file]) == paths
 
 
-@pytest.mark.parametrize("file", ["dynamo/sources.py", ".ci/run", "setup.cfg"])
+@pytest.mark.parametrize("file", ["dynamo/__main__.py", ".ci/run", "setup.cfg"])
 def test_a_file_outside_the_packages_selects_the_tests_at_the_top(file):
     assert {"tests/test_ci.py", "tests/test_package.py"} <= {*cheap_arguments([file])}
 

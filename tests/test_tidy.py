@@ -50,7 +50,6 @@ PICKLES = {"pickle", "cPickle", "_pickle", "shelve", "marshal", "dill", "cloudpi
 # import whatever those may import.
 BELOW = {
     "__main__": "cli",
-    "_compat": "cli",
     "cli": "demo gateway bench testing integrations configfiles hosts",
     "demo": "console dynamo",
     "console": "admin web",
@@ -78,9 +77,7 @@ BELOW = {
     "core": "",
 }
 # Modules that import no layer, which every layer but the core may use.
-LEAVES = ("dynamo._import_hooks", "dynamo.osutil", "dynamo.sources")
-# The import hooks load the aliases when an old path or name is used.
-HOOK = ("dynamo._import_hooks", "dynamo._compat.moved")
+LEAVES = ("dynamo._pytest_imports", "dynamo.osutil")
 # Runs real clients on a simulated ring, so it needs threads, the whole client and the errors of
 # `dynamo.local`, which are in the admin package.
 HARNESS = "dynamo.sim.harness"
@@ -215,7 +212,7 @@ def upward_imports(modules: Sources) -> list[str]:
             theirs = layer(other)
             if other.split(".")[0] != "dynamo" or theirs == mine or theirs in layers_below(mine):
                 continue
-            if (other.startswith(LEAVES) and mine != "core") or (name, other) == HOOK:
+            if other.startswith(LEAVES) and mine != "core":
                 continue
             if name.startswith(HARNESS) and theirs in ("client", "admin"):
                 continue
@@ -319,7 +316,7 @@ def upward_imports_in_packages(modules: Sources) -> list[str]:
 def import_cycles(modules: Sources) -> list[str]:
     """Find a cycle of imports, counting lazy and type-only imports too."""
     graph = {
-        name: {other for _, other in imports(name, text, modules) if (name, other) != HOOK} - {name}
+        name: {other for _, other in imports(name, text, modules)} - {name}
         for name, text in modules.items()
     }
     try:
@@ -650,7 +647,6 @@ def test_a_small_tidy_project_passes(rule: Callable[[Sources], list[str]]) -> No
         ("dynamo.gateway", "import dynamo.admin"),
         ("dynamo.core.b", "import dynamo.osutil.textfile"),
         ("dynamo.unlisted", "import dynamo.core"),
-        ("dynamo.cli", "import dynamo._compat.legacy"),
         *(
             (f"dynamo.{name}", "import dynamo.cli")
             for name in sorted(layers_below("cli") - {"dynamo"})

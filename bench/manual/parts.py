@@ -9,8 +9,6 @@ from typing import NamedTuple
 from bench.manual import checks, tables
 from dynamo.bench.results.summary import Json
 
-COMPILED = "COMPILED"  # in a command, the folder of the compiled checkout
-
 
 class Run(NamedTuple):
     """The arguments of `python -m`. A suite saves its result, and a script prints it as JSON."""
@@ -62,11 +60,6 @@ PARTS = {
         ],
         tables.throughput,
         plots=("peers-throughput", "peers-single-calls"),
-    ),
-    "compiled": Part(
-        3.5,  # including the compilation
-        [Run(f"bench compare . {COMPILED} --durability fsync", "--pairs 10", "--pairs 1")],
-        tables.compiled,
     ),
     "slow-disk": Part(
         1.6,

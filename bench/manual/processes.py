@@ -1,21 +1,17 @@
-"""Runs the commands of a part, and compiles the checkout for those that need it."""
+"""Runs the commands of a part."""
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
-import zipfile
 from pathlib import Path
 
 from bench.common.machine import ROOT
-from bench.manual.parts import COMPILED, Run
+from bench.manual.parts import Run
 from bench.results import files
 from dynamo.bench.results.summary import Json
 
@@ -27,12 +23,9 @@ class RunFailed(ValueError):
     """A command did not produce a usable result."""
 
 
-def measure(run: Run, is_fast: bool, folder: Path, build: Path) -> Json:
+def measure(run: Run, is_fast: bool, folder: Path) -> Json:
     """Return the checked result of a run. A suite also saves its report and plots in `folder`."""
     words = run.words(is_fast)
-    if COMPILED in words:
-        _compile(build, is_fast)
-    words = [str(build) if word == COMPILED else word for word in words]
     environment = {"PYTHONPATH": str(ROOT)}
     if words[0] != "bench":
         output = _python(words, environment, stdout=subprocess.PIPE)
@@ -75,20 +68,3 @@ def _python(
     if process.returncode not in exit_codes:
         raise RunFailed(f"{shlex.join(words)} exited with {process.returncode}")
     return output
-
-
-def _compile(build: Path, is_fast: bool) -> None:
-    """Make `build` a compiled copy of this checkout. The compilation is kept for later runs."""
-    digest = hashlib.sha256(f"{sys.version} {is_fast}".encode())
-    for source in sorted((ROOT / "dynamo").rglob("*.py")):
-        digest.update(source.read_bytes())
-    finished = build / f"{digest.hexdigest()}.finished"
-    if not finished.exists():
-        shutil.rmtree(build, ignore_errors=True)
-        environment = {"DYNAMO_COMPILED": "1"} | ({"CFLAGS": "-O0"} if is_fast else {})
-        with tempfile.TemporaryDirectory(prefix="bench-wheel-") as folder:
-            _python(["pip", "wheel", "--no-deps", "--wheel-dir", folder, "."], environment)
-            with zipfile.ZipFile(next(Path(folder).glob("*.whl"))) as wheel:
-                wheel.extractall(build)
-        finished.touch()
-    shutil.copytree(ROOT / "bench", build / "bench", dirs_exist_ok=True)

@@ -101,7 +101,7 @@ def _measure(out: Path, name: str, conditions: Json) -> None:
         os.sync()  # earlier writes that are still on their way to the disk would delay the syncs
     before = machine.Usage.now()
     results = [
-        processes.measure(run, conditions["fast"], folder / str(number), out / "build")
+        processes.measure(run, conditions["fast"], folder / str(number))
         for number, run in enumerate(part.runs, 1)
     ]
     used = machine.Usage.now().since(before)

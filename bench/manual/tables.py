@@ -117,13 +117,6 @@ def slow_disk(peers: Json) -> Blocks:
     return {"slow-disk": table(names, rows)}
 
 
-def compiled(comparison: Json) -> Blocks:
-    metrics = {row["name"]: row for row in comparison["figures"]}
-    puts, gets = (ratio_and_range(metrics[f"{kind} ops_s"]) for kind in ("put", "get"))
-    sentence = f"A compiled installation serves {puts} times the puts, and {gets} times the gets."
-    return {"compiled": paragraph(sentence)}
-
-
 def slow_reads(*results: Json) -> Blocks:
     rocksdb, sqlite = (median(x["ops_s"] for x in each["rounds"]["dynamo"]) for each in results)
     sentence = (

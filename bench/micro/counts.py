@@ -1,7 +1,7 @@
 """Counts the work per operation of nodes, clients and components: `python -m bench.micro.counts`.
 
 Bytecodes and calls are the same in every run, and `bench.guard` compares them with a baseline.
-Machine instructions also cover C functions and compiled modules, and vary slightly.
+Machine instructions also cover C functions, and vary slightly.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from pathlib import Path
 
 from bench.micro import client_counts, components, node_counts, shared_counts
 from bench.micro.meters import InstructionMeter, Meter, WorkMeter, run_under_callgrind
-from dynamo import sources
 
 # Components that the nodes' workloads cover, that wait for the disk, or that take too long.
 UNCOUNTED_COMPONENTS = ("step:", "commit:", "planner: bootstrap 1,000")
@@ -70,13 +69,6 @@ def row(name: str, counts: Counts) -> str:
     return f"{name:42}" + "".join(f"{number:13,.1f} {unit}" for unit, number in counts.items())
 
 
-def obstacle() -> str:
-    """Return why this process cannot count bytecodes, or "" if it can."""
-    if sources.compiled():
-        return f"compiled modules run no bytecodes; set {sources.VARIABLE}=0 to use their sources"
-    return ""
-
-
 def _print_profile(workload: Workload) -> None:
     meter = WorkMeter()
     operations = _run(workload, meter)
@@ -97,8 +89,6 @@ def main(arguments: list[str]) -> int:
         with tempfile.TemporaryDirectory() as folder:
             command = [sys.executable, "-m", "bench.micro.counts", "--callgrind-folder", folder]
             return run_under_callgrind([*command, *options.names], Path(folder))
-    if not options.callgrind_folder and obstacle():
-        parser.error(obstacle())
     parts = options.names or [""]
     chosen = {name: x for name, x in workloads().items() if any(part in name for part in parts)}
     if not chosen:

@@ -38,10 +38,7 @@ class Meter(Protocol):
 
 
 class WorkMeter:
-    """Counts each function's bytecodes, and its calls of Python and C functions.
-
-    It does not see compiled modules.
-    """
+    """Counts each function's bytecodes, and its calls of Python and C functions."""
 
     def __init__(self) -> None:
         # By id, because hashing a code object is slow. `functions` keeps the ids in use.

@@ -18,7 +18,6 @@ from bench.compare import stats
 from bench.load.measure import Setup, Trial, noop_rate, started
 from bench.peers import slow_disk
 from bench.peers.servers import PeerFailed, versions
-from dynamo import sources
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results import report as reports
 from dynamo.bench.results.document import document
@@ -145,11 +144,10 @@ def run(config: Config, progress: Progress) -> Json:
         )
     if SHARED in config.workloads:
         about += f"; {SHARED} is YCSB A with processes={shared_processes(config.in_flight)}"
-    build = "compiled" if sources.compiled() else "not compiled"
     return document(
         "peers",
         config,
-        about=f"closed loops, {about.format(**vars(config))}; dynamo {build}",
+        about=f"closed loops, {about.format(**vars(config))}",
         peer_versions=versions(),
         stores=list(stores.values()),
         cells=cells,

@@ -1,15 +1,9 @@
 # A dynamo node or gateway. See docs/operating/containers.md. Build it from the root of a clone:
 #
 #     docker build -f dynamo/deploy/Dockerfile -t dynamo:local .
-#
-# With `--build-arg DYNAMO_COMPILED=1`, it compiles the package, which takes several minutes.
-ARG DYNAMO_COMPILED=0
 
 # The first stage installs the package. Only its virtual environment reaches the image.
 FROM python:3.14-slim AS build
-ARG DYNAMO_COMPILED
-RUN [ "$DYNAMO_COMPILED" = 0 ] \
-    || { apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev; }
 WORKDIR /src
 COPY pyproject.toml setup.cfg README.md ./
 COPY dynamo dynamo
@@ -22,9 +16,8 @@ RUN groupadd --gid 10001 dynamo \
         /var/lib/dynamo /var/lib/dynamo-backups /backups /etc/dynamo /etc/dynamo-gateway
 COPY --from=build /opt/dynamo /opt/dynamo
 ENV PATH=/opt/dynamo/bin:$PATH
-# Fail the build unless the package loads, with its compiled modules if it has any.
-ARG DYNAMO_COMPILED
-RUN dynamo version && { [ "$DYNAMO_COMPILED" = 0 ] || dynamo version | grep -e -compiled; }
+# Fail the build unless the package loads.
+RUN dynamo version
 # A subdirectory of the volume, because `dynamo restore` replaces it by renaming.
 ENV DYNAMO_NODE_DATA_DIR=/var/lib/dynamo/data
 ENV DYNAMO_NODE_METRICS=127.0.0.1:7201

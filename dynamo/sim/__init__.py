@@ -32,14 +32,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from dynamo import sources
-
-if not sources.prefer():
-    raise ImportError(
-        f"the simulator cannot patch compiled modules, and {sources.compiled()[0]} is already "
-        f"loaded: import dynamo.sim first, or set {sources.VARIABLE}=0 in the environment"
-    )
-
 from dynamo.sim.checkers.oracle import Oracle, Violation
 from dynamo.sim.cluster.world import World
 from dynamo.sim.runs.simulation import Draw, Report, draw, run

@@ -15,15 +15,11 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from dynamo import sources
-
 if TYPE_CHECKING:
     from dynamo.sim.harness.ring import Ring
     from dynamo.sim.harness.seeding import seeds
     from dynamo.testing.fake import Call, FakeAsyncBucket, FakeAsyncClient, FakeBucket, FakeClient
     from dynamo.testing.laws import check_merge
-
-sources.prefer()  # a test may import the client before it uses a simulated ring
 
 __all__ = [
     "Call",

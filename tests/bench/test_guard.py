@@ -15,7 +15,6 @@ import pytest
 from bench import guard
 from bench.micro import counts, node_counts
 from bench.micro.meters import Meter
-from dynamo import sources
 from dynamo.core.node import Node
 from tests.support import ROOT
 
@@ -91,12 +90,10 @@ def test_the_baseline_must_have_exactly_the_workloads(
 
 
 @pytest.mark.parametrize("arguments", [[], ["--save"]])
-@pytest.mark.parametrize("cause", ["version", "compiled"])
-def test_another_python_or_a_compiled_installation_is_an_error(
-    baseline: Path, monkeypatch: pytest.MonkeyPatch, cause: str, arguments: list[str]
+def test_another_python_is_an_error(
+    baseline: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str]
 ) -> None:
-    monkeypatch.setattr(guard, "PYTHON", (3, 0) if cause == "version" else sys.version_info[:2])
-    monkeypatch.setattr(sources, "compiled", lambda: ["dynamo.core.node"] * (cause == "compiled"))
+    monkeypatch.setattr(guard, "PYTHON", (3, 0))
     with pytest.raises(SystemExit) as refused:
         guard.main(arguments)
     assert refused.value.code == 2

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import shutil
 import subprocess
 import sys
-import sysconfig
 import tomllib
 import zipfile
 from importlib import import_module
@@ -45,9 +43,9 @@ def test_the_version_is_stated_in_one_place() -> None:
     assert "version" not in PROJECT["project"]
 
 
-def test_setuptools_is_capped_alike_for_isolated_and_compiled_builds() -> None:
+def test_the_tests_build_with_the_standard_backend_that_users_get() -> None:
+    assert PROJECT["build-system"]["build-backend"] == "setuptools.build_meta"
     (requirement,) = PROJECT["build-system"]["requires"]
-    assert ",<" in requirement
     assert requirement in PROJECT["project"]["optional-dependencies"]["test"]
 
 
@@ -95,20 +93,22 @@ def test_the_description_links_the_licence_the_contributing_guide_and_the_releas
 
 
 @pytest.mark.thorough
-def test_the_wheel_has_every_file_of_the_package_and_none_from_an_earlier_build(
-    tmp_path: Path,
-) -> None:
-    ignored = shutil.ignore_patterns("__pycache__", "*.so")
+@pytest.mark.parametrize("origin", ["clone", "sdist"])
+def test_the_wheel_has_every_file_of_the_package(tmp_path: Path, origin: str) -> None:
+    def run(*words: str) -> None:
+        subprocess.run([sys.executable, *words], cwd=tmp_path, check=True)
+
+    ignored = shutil.ignore_patterns("__pycache__")
     package = shutil.copytree(ROOT / "dynamo", tmp_path / "dynamo", ignore=ignored)
     files = {str(x.relative_to(tmp_path)) for x in package.rglob("*") if x.is_file()}
     for name in ("pyproject.toml", "setup.cfg", "README.md"):
         shutil.copy(ROOT / name, tmp_path)
-    for directory in ("build/lib", f"build/bdist.{sysconfig.get_platform()}/wheel"):
-        (tmp_path / directory / "dynamo").mkdir(parents=True)
-        (tmp_path / directory / "dynamo" / "localring.py").touch()
-    command = "-m pip wheel -q --no-index --no-build-isolation --no-deps -w wheels ."
-    env = os.environ | {"DYNAMO_COMPILED": "0"}
-    subprocess.run([sys.executable, *command.split()], cwd=tmp_path, env=env, check=True)
+    source = tmp_path
+    if origin == "sdist":
+        run("-c", "from setuptools.build_meta import build_sdist; build_sdist('sdist')")
+        (source,) = (tmp_path / "sdist").iterdir()
+    pip = "-m pip wheel -q --no-index --no-build-isolation --no-deps --no-cache-dir -w wheels"
+    run(*pip.split(), str(source))
     with zipfile.ZipFile(next((tmp_path / "wheels").iterdir())) as wheel:
         shipped = {name for name in wheel.namelist() if ".dist-info/" not in name}
     assert shipped == files

@@ -2,8 +2,7 @@
 
     pytest -m slow -n 0 tests/deploy/test_runtimes.py
 
-CONTAINER_TESTS_CACHE names a directory that keeps the downloads. CONTAINER_TESTS_COMPILE=1 builds
-a compiled image, which takes several minutes longer.
+CONTAINER_TESTS_CACHE names a directory that keeps the downloads.
 """
 
 from __future__ import annotations
@@ -16,8 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.lab.host import COMPILES, HERE, RELEASE_0_7, Host, block, running
+from tests.deploy.lab.host import HERE, Host, block, running
 from tests.support import ROOT
+from tests.support.builds.releases import PREVIOUS, RELEASES
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(5_400)]
 
@@ -110,7 +110,7 @@ class ContainerHostRing:
 
 
 class ComposeHostRing(ContainerHostRing):
-    # Not the admin service, which 0.7.0 lacks. This is an application's container.
+    # An application's container.
     python = (
         "env docker run --rm --interactive --no-healthcheck --network dynamo_default "
         "--volume dynamo_secrets:/etc/dynamo:ro --env DYNAMO_KEY=/etc/dynamo/admin.key "
@@ -194,7 +194,6 @@ def kubernetes(host: Host, cluster: None) -> Iterator[KubernetesHostRing]:
 def test_compose_ring_keeps_every_key_through_all_procedures(compose: ComposeHostRing) -> None:
     ring = compose
     ring.follow("Start a ring", 0)
-    assert ("-compiled" in ring.admin("dynamo version")) == COMPILES
     ring.write("started")
     ring.start_load()
     ring.follow("Add a node", 0, nodes=4)
@@ -242,9 +241,11 @@ def secret_in(file: str) -> str:
     return secret
 
 
-def test_compose_ring_of_0_7_is_upgraded_while_it_serves(compose: ComposeHostRing) -> None:
+def test_compose_ring_of_the_previous_release_is_upgraded_while_it_serves(
+    compose: ComposeHostRing,
+) -> None:
     ring = compose
-    ring.host.check_out(RELEASE_0_7)
+    ring.host.check_out(RELEASES[PREVIOUS])
     ring.run("export COMPOSE_FILE=dynamo/deploy/compose.yaml")
     ring.run("docker compose up --build --detach --wait")
     old_build = ring.build_ids()
@@ -371,9 +372,11 @@ def test_kubernetes_founders_rejoin_their_original_ring(kubernetes: KubernetesHo
     ring.verify_rejoined()
 
 
-def test_kubernetes_ring_of_0_7_is_upgraded_while_it_serves(kubernetes: KubernetesHostRing) -> None:
+def test_kubernetes_ring_of_the_previous_release_is_upgraded_while_it_serves(
+    kubernetes: KubernetesHostRing,
+) -> None:
     ring = kubernetes
-    ring.host.check_out(RELEASE_0_7)
+    ring.host.check_out(RELEASES[PREVIOUS])
     ring.run("docker build --file dynamo/deploy/Dockerfile --tag dynamo:local .")
     ring.run(
         "docker push dynamo:local; mkdir manifests; cp dynamo/deploy/statefulset.yaml manifests"

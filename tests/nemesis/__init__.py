@@ -15,7 +15,3 @@
 The simulator finds protocol bugs much faster. These tests cover the parts that it replaces:
 sockets, processes, RocksDB, the kernel and the client's two drivers.
 """
-
-from dynamo.sources import prefer
-
-prefer()  # the oracle is part of the simulator; the nodes may still be compiled

@@ -123,9 +123,6 @@ class Rig:
 BUSY_NODE = """
 import socket, struct, sys, time
 from pathlib import Path
-from dynamo.sources import prefer
-
-prefer()  # the node here is a stand-in, which compiled modules would not take
 from tests.server.test_server_loop import STATUS, Rig, from_client
 
 rig = Rig(Path(sys.argv[1]))

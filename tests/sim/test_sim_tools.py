@@ -272,7 +272,6 @@ def test_one_failed_seed_fails_the_campaign() -> None:
 
 # Source code that a worker runs before serving, to make it misbehave in one way.
 HASH_ORDER = """
-import dynamo.sim  # first, so that a compiled install runs the sources
 from dynamo.core.node import Node
 real = Node.commit
 Node.commit = lambda self: sorted(real(self), key=lambda one: hash(str(one[0])))

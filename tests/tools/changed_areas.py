@@ -37,10 +37,10 @@ HEAVY_ELSEWHERE = {
     "dynamo/web/": "console gateway",
     "pyproject.toml": "deploy",
 }
-# The code that defines stored data, messages or old module paths.
+# The code that defines stored data or messages.
 SHARED_WITH_OLDER_RELEASES = (
-    *("dynamo/_compat/", "dynamo/_import_hooks.py", "dynamo/backups/", "dynamo/client/"),
-    *("dynamo/core/", "dynamo/embedded/", "dynamo/net/", "dynamo/server/", "dynamo/storage/"),
+    *("dynamo/backups/", "dynamo/client/", "dynamo/core/", "dynamo/embedded/", "dynamo/net/"),
+    *("dynamo/server/", "dynamo/storage/"),
 )
 WITH_SHORTCUTS = ("dynamo/client/", "dynamo/core/", "dynamo/server/")
 EXAMPLES = "tests/docs/test_pages.py"  # its tests have the page as a parameter
@@ -119,6 +119,7 @@ def heavy_tests(file: str) -> set[str]:
     for prefix, folders in HEAVY_ELSEWHERE.items():
         if file.startswith(prefix):
             paths |= {f"tests/{folder}" for folder in folders.split()}
+    # Programs import some modules by their paths, and pickles name others.
     is_moved = file.startswith("dynamo/") and not (ROOT / file).exists()
     if is_moved or file.startswith(SHARED_WITH_OLDER_RELEASES):
         paths |= {"tests/compatibility", *tests_that_use(["tests/support/builds/releases.py"])}

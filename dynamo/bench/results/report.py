@@ -16,7 +16,7 @@ from dynamo.client.formatting import join_words
 
 Verdict = tuple[bool | None, str]  # good, bad or a warning (None), and a sentence
 OTHERS_BUSY_MAX = 0.2  # cores
-COMPILED = {True: "compiled", False: "not compiled", None: "unknown whether compiled"}
+
 FAILURES = {
     "refused": "rejected as overload", "error": "returned an error", "timeout": "timed out",
     "maybe": "may have been applied", "unsent": "not sent because of the backlog",
@@ -71,7 +71,8 @@ def _ring_notes(result: Json) -> list[str]:
 
 
 def _build(version: str | None, is_compiled: bool | None) -> str:
-    return f"{version} ({COMPILED[is_compiled]})" if version else "unknown"
+    """Describe a build. Only 0.10.0 can be compiled."""
+    return f"{version} (compiled)" if is_compiled else version or "unknown"
 
 
 def _by_node(values: Mapping[str, str]) -> str:

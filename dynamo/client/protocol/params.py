@@ -4,7 +4,7 @@ They reach the message by name, so their order does not matter. The contributing
 steps for adding an option.
 
 They are msgspec structs because one is built for every request, and a named tuple takes several
-times as long. mypyc cannot compile this module.
+times as long.
 """
 
 from __future__ import annotations

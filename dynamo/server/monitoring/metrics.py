@@ -24,7 +24,6 @@ from pathlib import Path
 from typing import Any
 from zlib import crc32
 
-from dynamo import sources
 from dynamo.core.base import reports
 from dynamo.core.base.messages import EMPTY, FILLING
 from dynamo.core.node import Node
@@ -97,7 +96,7 @@ COUNTERS = {
 
 @cache
 def build_fingerprint() -> str:
-    """A fingerprint of the installed source code, with a suffix if modules are compiled.
+    """A fingerprint of the installed source code.
 
     Unlike the version, it distinguishes checkouts between two releases.
     """
@@ -106,7 +105,7 @@ def build_fingerprint() -> str:
     for part in ("core", "server", "storage"):
         for path in sorted((root / part).rglob("*.py")):
             checksum = crc32(path.read_bytes(), crc32(path.name.encode(), checksum))
-    return f"{checksum:08x}-compiled" if sources.compiled() else f"{checksum:08x}"
+    return f"{checksum:08x}"
 
 
 class NodeMetrics:

@@ -1,4 +1,4 @@
-"""The class of a node's sockets. Its base is not a native class, so it is not compiled."""
+"""The class of a node's sockets."""
 
 from __future__ import annotations
 

@@ -35,7 +35,6 @@ from typing import IO, Self
 
 import msgspec
 
-from dynamo import sources
 from dynamo.core.base import groups
 from dynamo.sim.bugs import BUGS
 from dynamo.sim.campaigns import function_coverage
@@ -101,7 +100,7 @@ def core_coverage(called: Set[str]) -> FunctionCoverage:
     """
     on_import = subprocess.check_output(
         [sys.executable, "-P", function_coverage.__file__],
-        env=_environment(0) | {sources.VARIABLE: "0"},  # compiled functions cannot be recorded
+        env=_environment(0),
         text=True,
     )
     defined = implemented_functions(read_sources(CORE))

@@ -16,15 +16,12 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
-from tests.support.builds.releases import RELEASES
 from tests.support.docs.pages import DOCS, commands
 from tests.support.docs.procedures import STEP, Step, Terminal
 
 HERE = Path(__file__).parent
 PAGE = DOCS / "operating/containers.md"
-RELEASE_0_7 = RELEASES["0.7.0"]
-COMMAND_TIMEOUT_S = 3_600  # compiling the image takes longest
-COMPILES = os.environ.get("CONTAINER_TESTS_COMPILE") == "1"
+COMMAND_TIMEOUT_S = 3_600  # building the image takes longest
 VOLUMES = 48  # each claim uses one up, because they are not emptied
 # Part of a command on the page, and what that command must print.
 OUTPUTS = {
@@ -83,20 +80,13 @@ class Host:
             time.sleep(2)
 
     def check_out(self, revision: str = "") -> None:
-        """Put a release or the working tree in the clone. Only the latter may be compiled."""
+        """Put a release or the working tree in the clone."""
         files = "dynamo pyproject.toml setup.cfg README.md"
         working_tree = f"git ls-files -co --exclude-standard {files} | tar -cT -"
         archive = f"git archive {revision} {files}" if revision else working_tree
         shutil.rmtree(self.clone / "dynamo", ignore_errors=True)
         unpack = f"set -o pipefail; {archive} | tar -xC {shlex.quote(str(self.clone))}"
         subprocess.run(["bash", "-c", unpack], cwd=ROOT, check=True)
-        dockerfile = self.clone / "dynamo/deploy/Dockerfile"
-        text = dockerfile.read_text()
-        if revision:  # earlier releases always compile
-            text = text.replace("DYNAMO_COMPILED=1", "").replace(" | grep -e -compiled", "")
-        elif COMPILES:
-            text = text.replace("ARG DYNAMO_COMPILED=0", "ARG DYNAMO_COMPILED=1")
-        dockerfile.write_text(text)
 
     def start_docker(self) -> None:
         self.run(f"sh {HERE}/daemons.sh docker")

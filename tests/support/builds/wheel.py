@@ -18,13 +18,12 @@ def install() -> dict[str, Any]:
 
 def _options(work: Path) -> dict[str, Any]:
     env = os.environ | {"PYTHONPATH": str(work / "site")}
-    env.pop("DYNAMO_COMPILED", None)
     return {"cwd": work, "env": env}
 
 
 def _build(work: Path) -> None:
     source, site, options = work / "source", work / "site", _options(work)
-    ignored = shutil.ignore_patterns("__pycache__", "*.so")
+    ignored = shutil.ignore_patterns("__pycache__")
     shutil.copytree(ROOT / "dynamo", source / "dynamo", ignore=ignored)
     for name in ("pyproject.toml", "README.md"):
         shutil.copy(ROOT / name, source)
