@@ -149,8 +149,8 @@ def _load_commands(command: Callable[..., Command]) -> None:
     add("a", str, "the earlier checkout or result file")
     add("b", str, "the later checkout or result file")
     add("--pairs", number(1, 200), "pairs of alternating measurements")
-    about = "a loaded ring, single blocking calls, cache.incr on one key, or components"
-    add("--what", ("ring", "calls", "increments", "micro"), about)
+    about = "a loaded ring, single blocking calls, or components"
+    add("--what", ("ring", "calls", "micro"), about)
     add("--relevant", SHARE, "the smallest relative change that counts as a regression")
     add("--plant", SHARE, "slow B down by this fraction, to test the comparison's sensitivity")
 

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from itertools import batched
 from pathlib import Path
 from typing import Any
 
@@ -55,8 +56,8 @@ def measure(size: int, calls: int) -> Costs:
                     visits.counter(name).increment()
 
         costs = {"set: add all": cost(lambda _: members.add(*names), 1)}
-        for at in range(0, size, LOAD_BATCH):
-            increment(names[at : at + LOAD_BATCH])
+        for batch in batched(names, LOAD_BATCH, strict=False):
+            increment(list(batch))
         costs["set: add one"] = cost(lambda i: members.add(f"new:{i}"), calls)
         costs["set: discard one"] = cost(lambda i: members.discard(f"new:{i}"), calls)
         costs["map: change one"] = cost(lambda _: increment(names[:1]), calls)

@@ -16,7 +16,7 @@ WIDTH = 96
 class Goal(NamedTuple):
     measures: str
     goal: str
-    arguments: str  # of `python -m bench`; BASE stands for a checkout of the release in the goal
+    arguments: str  # of `python -m bench`; BASE stands for a checkout of the previous release
 
 
 GOALS = (
@@ -26,12 +26,7 @@ GOALS = (
         "gateway",
     ),
     Goal(
-        "uncached gets, 32 in flight, 1 ms per disk read",
-        "4 times the throughput of 0.6.0",
-        "cold-reads --base BASE",
-    ),
-    Goal(
-        "a cached get beside that load",
+        "a cached get beside 32 uncached ones, 1 ms per disk read",
         "waits for at most two disk reads at the median",
         "cold-reads",
     ),
@@ -42,13 +37,13 @@ GOALS = (
     ),
     Goal(
         "a nightly backup after 1% of the keys changed",
-        "at most 1.2 times the new tables transferred, and a quarter of the CPU time of 0.7.0",
-        "backups --base BASE",
+        "at most 1.2 times the new tables transferred",
+        "backups",
     ),
     Goal(
         "the rebuild of Merkle trees beside 50 gets a second",
-        "3 times as fast as in 0.7.0, and at most twice the gets' usual p99",
-        "rebuild --base BASE",
+        "at most twice the gets' usual p99",
+        "rebuild",
     ),
     Goal(
         "bytes that nodes send per large put, N=3",
@@ -61,18 +56,8 @@ GOALS = (
         "scale --cap 0.1 --nodes 3,12",
     ),
     Goal(
-        "node CPU per get and per put, one in flight",
-        "a fifth lower than in 0.6.0",
-        "compare BASE . --what calls --durability fsync --pairs 20",
-    ),
-    Goal(
-        "cache.incr on one key from 192 threads",
-        "as fast as in 0.5.0",
-        "compare BASE . --what increments --in-flight 192 --durability interval",
-    ),
-    Goal(
         "fast disk, 64 in flight",
-        "no slower than 0.6.0",
+        "no slower than the previous release",
         "compare BASE . --durability fsync --pairs 20",
     ),
 )
@@ -99,7 +84,7 @@ def _workload(name: str) -> dict[str, str]:
 
 def text() -> str:
     available = everything()
-    lines = ["Goals (BASE is a checkout of the release that the goal names):"]
+    lines = ["Goals (BASE is a checkout of the previous release):"]
     for goal in available["goals"]:
         lines += [
             f"  {goal['measures']}",

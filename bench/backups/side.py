@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from itertools import batched
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +23,8 @@ BATCH, KEEP = 500, 7
 
 def write(ring: Any, numbers: Sequence[int], size: int) -> None:
     with ring.client(timeout=120, w="all") as kv:
-        for start in range(0, len(numbers), BATCH):
-            kv.put_many({f"k{x}": os.urandom(size) for x in numbers[start : start + BATCH]}).check()
+        for batch in batched(numbers, BATCH, strict=False):
+            kv.put_many({f"k{x}": os.urandom(size) for x in batch}).check()
 
 
 def command(*words: object) -> dict[str, Any]:
@@ -58,7 +59,7 @@ def night(ring: Any, directory: Path, known: set[str]) -> dict[str, float]:
     return {
         "bytes": total,
         "new_bytes": new,
-        "transferred_bytes": result.get("transferred_bytes", total),
+        "transferred_bytes": result["transferred_bytes"],
         "command_cpu_s": after[0] - before[0],
         "nodes_cpu_s": after[1] - before[1],
         "seconds": seconds,

@@ -19,11 +19,10 @@ from tempfile import TemporaryDirectory
 from bench.common.machine import ROOT
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results.document import document
-from dynamo.bench.results.report import Report, Table, compose, digits
+from dynamo.bench.results.report import Report, Table, Verdict, compose, digits
 from dynamo.bench.results.summary import Json
 
 TRANSFER_MAX = 1.2  # times the bytes of the new tables
-CPU_MAX = 0.25  # of the base's CPU time
 
 
 @dataclass(frozen=True)
@@ -48,7 +47,7 @@ def run(config: Config, progress: Progress) -> Json:
     cpu = _mean_cpu_s(own) / _mean_cpu_s(sides["base"][1:]) if config.base else None
     about = f"3 nodes, {config.keys:,} values of {config.size:,} bytes, {config.changed:.0%} new"
     result = document("backups", config, about=about, sides=sides, transfer=transfer, cpu_share=cpu)
-    return result | {"good": transfer <= TRANSFER_MAX and (cpu or 0) <= CPU_MAX}
+    return result | {"good": transfer <= TRANSFER_MAX}
 
 
 def _mean_cpu_s(nights: list[Json]) -> float:
@@ -84,8 +83,7 @@ def report(result: Json) -> Report:
     ]
     transfer, cpu = result["transfer"], result["cpu_share"]
     text = f"Later nights transferred {transfer:.2f} times their new tables (goal: {TRANSFER_MAX})."
-    goals = [(transfer <= TRANSFER_MAX, text)]
+    goals: list[Verdict] = [(transfer <= TRANSFER_MAX, text)]
     if cpu is not None:
-        text = f"They took {cpu:.0%} of the base's CPU time (goal: {CPU_MAX:.0%})."
-        goals.append((cpu <= CPU_MAX, text))
+        goals.append((None, f"They took {cpu:.0%} of the base's CPU time."))
     return compose(result, goals, [Table(names, rows)], [])

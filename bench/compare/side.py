@@ -67,20 +67,6 @@ def measure_calls(nodes: int, durability: str, size: int, seconds: float) -> Non
             send({p + name: value for p in metrics for name, value in metrics[p].items()})
 
 
-def measure_increments(nodes: int, durability: str, in_flight: int, seconds: float) -> None:
-    """Call Django's `cache.incr` on one key from many threads."""
-    from bench.load import hot_keys
-
-    config = hot_keys.Config(nodes, durability, in_flight=in_flight, seconds=seconds, timeout_s=10)
-    with hot_keys.ring_and_callers(config) as measure:
-        send({"module": dynamo.__file__})
-        for _ in sys.stdin:
-            result = measure("cache.incr", "hot")
-            if result["errors"] or result["miscount"]:
-                sys.exit(f"increments failed or were miscounted: {result}")
-            send({"cache.incr ops_s": result["per_s"]})
-
-
 def measure_components(only: str, seconds: float) -> None:
     from bench.micro.components import all_cases, on_disk, timed
 
@@ -100,8 +86,5 @@ if __name__ == "__main__":
         asyncio.run(measure_ring(*(given[name] for name in names)))
     elif given["what"] == "calls":
         measure_calls(*(given[name] for name in ("nodes", "durability", "size", "seconds")))
-    elif given["what"] == "increments":
-        names = ("nodes", "durability", "in_flight", "seconds")
-        measure_increments(*(given[name] for name in names))
     else:
         measure_components(given["only"], given["seconds"])

@@ -59,7 +59,6 @@ def run(config: Config, progress: Progress) -> Json:
         about += " slowed by {plant:.1%}" * bool(config.plant) + "; {pairs} pairs of {seconds:g} s"
         about += "; {durability}, {in_flight} in flight, {size} B" * (config.what == "ring")
         about += "; {nodes} nodes, {durability}, single calls, {size} B" * (config.what == "calls")
-        about += "; {durability}, {in_flight} threads" * (config.what == "increments")
     tests = evaluate(*samples, relevant=config.relevant, paired=kinds[0] == "checkout")
     return document("compare", config, about=about.format(**vars(config)), **tests)
 

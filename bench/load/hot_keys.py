@@ -160,7 +160,7 @@ def summary(write: str, pairs: list[dict[str, Json]]) -> Json:
 
 
 @contextmanager
-def ring_and_callers(config: Config) -> Iterator[Callable[[str, str], Json]]:
+def _ring_and_callers(config: Config) -> Iterator[Callable[[str, str], Json]]:
     """Yield a function that measures one kind of write on one side."""
     if config.in_flight < config.processes:
         raise ValueError("--in-flight must be at least --processes")
@@ -181,7 +181,7 @@ def run(config: Config, progress: Progress) -> Json:
     if not (writes := [write for write in WRITES if config.only in write]):
         raise ValueError(f"--only {config.only!r} matches none of {', '.join(WRITES)}")
     results = []
-    with ring_and_callers(config) as measure:
+    with _ring_and_callers(config) as measure:
         for write in writes:
             pairs = []
             for repeat in range(config.repeats):

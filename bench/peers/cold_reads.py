@@ -27,7 +27,7 @@ from dynamo.bench.results.summary import Json
 from dynamo.bench.target import PRODUCTION
 
 CALLS = "pread64,preadv,preadv2"
-SPEEDUP_MIN, WAITED_READS_MAX = 4.0, 2.0
+WAITED_READS_MAX = 2.0
 DELAYED_SHARE_MIN = 0.5  # of gets; with fewer disk reads, a store has not met the slow disk
 BASE = "dynamo (base)"
 
@@ -129,7 +129,7 @@ def _goals(result: Json) -> list[Verdict]:
     rounds = [each for rounds in result["rounds"].values() for each in rounds]
     failed, wrong = (sum(each[name] for each in rounds) for name in ("failed", "wrong"))
     waited = _waited_reads(result, "dynamo")
-    goals: list[Verdict] = [
+    return [
         (not failed and not wrong, f"{failed:,} gets failed, and {wrong:,} had a wrong value."),
         (
             median(waited) <= WAITED_READS_MAX,
@@ -137,11 +137,6 @@ def _goals(result: Json) -> list[Verdict]:
             f"{WAITED_READS_MAX:g}.",
         ),
     ]
-    if BASE in result["rounds"]:
-        speedup = _speedup(result, BASE)
-        text = f"dynamo serves {stats.ratio_and_range(speedup)} times the uncached gets of the base"
-        goals.append((speedup["ratio"] >= SPEEDUP_MIN, f"{text}; the goal is {SPEEDUP_MIN:g}."))
-    return goals
 
 
 def report(result: Json) -> Report:

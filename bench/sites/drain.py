@@ -16,6 +16,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from itertools import batched
 
 from bench.common.bulk import key_of
 from bench.common.monitor import pids_of, status
@@ -83,8 +84,8 @@ def _call_for(kv: Client, seconds: float) -> list[float]:
 def _create_backlog(ring: DistantSites, kv: Client, config: Config, keys: int) -> None:
     ring.partition(ring.sites[FIRST], ring.sites[SECOND])
     value, batch = random.Random(1).randbytes(config.size), max(1, BATCH_BYTES // config.size)
-    for first in range(0, keys, batch):
-        items = dict.fromkeys(map(key_of, range(first, min(keys, first + batch))), value)
+    for numbers in batched(range(keys), batch, strict=False):
+        items = dict.fromkeys(map(key_of, numbers), value)
         if failed := kv.put_many(items, timeout=10).failed:
             raise next(iter(failed.values()))
     while any(reply["pending"] for reply in status(ring).values()):

@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from itertools import count
+from itertools import batched, count
 from math import ceil
 from random import Random
 from threading import Event
@@ -68,8 +68,7 @@ def data_set(name: str, config: Config) -> dict[str, bytes]:
 
 def add_site(ring: DistantSites, data: dict[str, bytes], config: Config) -> Json:
     """Load the first site, add the second, and check that it has the data."""
-    items = list(data.items())
-    batches = [dict(items[at : at + BATCH]) for at in range(0, len(items), BATCH)]
+    batches = [dict(items) for items in batched(data.items(), BATCH, strict=False)]
     with ring.client_in(FIRST, timeout=10) as kv:
         for batch in batches:
             kv.put_many(batch, context=None).check()
@@ -84,9 +83,9 @@ def add_site(ring: DistantSites, data: dict[str, bytes], config: Config) -> Json
     with ring.client_in(SECOND, timeout=10) as kv:
         if any(kv.get_many(batch, r="all").found != batch for batch in batches):
             raise CorruptValue("the new site lacks some of the data")
-    size, total = sum(len(key) + len(value) for key, value in items), counts.pop(TOTAL)
+    size, total = sum(len(key) + len(value) for key, value in data.items()), counts.pop(TOTAL)
     return {
-        "keys": len(items),
+        "keys": len(data),
         "data_bytes": size,
         "link_bytes": total,
         "ratio": round(total / size, 3) if size else None,

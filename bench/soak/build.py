@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import asdict
+from itertools import batched
 from pathlib import Path
 
 from bench.soak.dataset import SESSIONS, Sessions, key_of, number_of, value_of
@@ -117,8 +118,8 @@ def _batches(
     rows = min(BATCH_ROWS, BATCH_BYTES // sessions.size)
     for partition, keys in enumerate(by_partition):
         keys.sort()
-        for start in range(0, len(keys), rows):
-            yield partition, keys[start : start + rows]
+        for batch in batched(keys, rows, strict=False):
+            yield partition, list(batch)
 
 
 def install(folder: Path, node_file: Path) -> None:

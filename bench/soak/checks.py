@@ -80,7 +80,7 @@ def _median_cpu_ms(clears: list[Json]) -> float | None:
 def verdicts(result: Json) -> list[Verdict]:
     """Judge a run. In a short one, growth and a slow recovery are only warnings."""
     is_long = result["config"]["seconds"] >= JUDGED_S
-    trends = [_level(result, name) for name in _sampled(result)]
+    trends = [_level(result, name) for name in RESOURCES]
     trends += [_level_p99(result), _purged(result), _recovered(result)]
     trends += [_maintained(result, task) for task in result.get("maintenance", ())]
     if not _quarter(result, "clears", 4):
@@ -112,11 +112,6 @@ def _calls(result: Json) -> Verdict:
     text = f"{calls['failed']:,} of {calls['ok'] + calls['failed']:,} calls of the mix failed."
     listed = "; ".join(f"{count:,} x {name}" for name, count in errors.items())
     return False, f"{text} Errors: {listed or 'none, so the load generator fell behind'}."
-
-
-def _sampled(result: Json) -> dict[str, Resource]:
-    """Return the resources that a result has. Earlier releases did not count descriptors."""
-    return {name: each for name, each in RESOURCES.items() if name in result["samples"][0]}
 
 
 def _level(result: Json, name: str) -> Verdict:
@@ -197,7 +192,7 @@ def _rows(result: Json) -> list[tuple[str, str, str]]:
         for part in (last, samples)
     ]
     rows.append(("written", f"{digits(written[0])} MB/s", f"{digits(written[1])} MB/s"))
-    sizes = [(name, each.label, each.unit) for name, each in _sampled(result).items()]
+    sizes = [(name, each.label, each.unit) for name, each in RESOURCES.items()]
     for name, label, unit in [*sizes, ("tombstones", "tombstones", ""), ("hints", "hints", "")]:
         typical, peak = median(x[name] for x in last), max(x[name] for x in samples)
         rows.append((label, f"{typical:,.0f}{unit}", f"up to {peak:,.0f}{unit}"))

@@ -10,6 +10,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from itertools import batched
 from typing import Any
 
 from bench.peers import redis
@@ -43,10 +44,10 @@ async def _fill(port: int, sessions: Sessions, progress: Progress) -> None:
     await pipe.connection.connect(HOST, port)
     batch = min(BATCH_KEYS, BATCH_BYTES // sessions.size)
     try:
-        for first in range(0, sessions.keys, batch):
-            progress(f"Writing {sessions.keys:,} keys", first / sessions.keys)
+        for numbers in batched(range(sessions.keys), batch, strict=False):
+            progress(f"Writing {sessions.keys:,} keys", numbers[0] / sessions.keys)
             replies = []
-            for number in range(first, min(first + batch, sessions.keys)):
+            for number in numbers:
                 key, value = f"{SESSIONS}:{key_of(number)}", value_of(number, 0, sessions.size)
                 replies.append(pipe.request("SET", key, value, "PXAT", sessions.expires_ms(number)))
             await pipe.request("WAIT", redis.REPLICAS, int(LOAD_S * 1000))

@@ -154,7 +154,7 @@ def _settings(
         rate=rate or 0.0,
         seconds=seconds,
         warm_up_s=min(1.0, seconds),
-        processes=processes or max(1, min(4, (os.cpu_count() or 1) // 2)),
+        processes=processes or max(1, min(4, (os.process_cpu_count() or 1) // 2)),
         timeout_s=min(timeout_s, TIMEOUT_MAX_S),
         p99_s=p99_s,
     )

@@ -16,11 +16,11 @@ from dynamo.bench.results.document import document
 pytestmark = pytest.mark.thorough
 
 
-def verdicts(base_ops_s=1_000, **changes):
+def verdicts(**changes):
     """Return the texts of the goals that are missed."""
     good = {"gets": 100, "disk_reads": 100, "failed": 0, "wrong": 0, "ops_s": 5_000}
     good |= {"alone_ms": 0.5, "beside_ms": 2.0}
-    rounds = {"dynamo": [good | changes], cold_reads.BASE: [good | {"ops_s": base_ops_s}]}
+    rounds = {"dynamo": [good | changes], cold_reads.BASE: [good]}
     result = document("cold-reads", cold_reads.Config(), about="", rounds=rounds, missing={})
     return [text for is_met, text in cold_reads.report(result).verdicts if not is_met]
 
@@ -29,9 +29,7 @@ def test_a_result_that_meets_the_goals_passes():
     assert verdicts() == []
 
 
-@pytest.mark.parametrize(
-    "change", [{"wrong": 1}, {"failed": 1}, {"beside_ms": 2.6}, {"base_ops_s": 1_300}]
-)
+@pytest.mark.parametrize("change", [{"wrong": 1}, {"failed": 1}, {"beside_ms": 2.6}])
 def test_each_missed_goal_is_reported(change):
     assert len(verdicts(**change)) == 1
 

@@ -204,15 +204,6 @@ def test_single_calls_are_compared_with_and_without_authentication(
     assert all(row["range"][0] <= row["ratio"] <= row["range"][1] for row in rows.values())
 
 
-@pytest.mark.net
-@pytest.mark.slow
-def test_increments_are_compared(capsys: pytest.CaptureFixture[str]) -> None:
-    words = "--what increments --nodes 1 --in-flight 8 --pairs 2 --seconds 0.1 --json"
-    assert command.main(["compare", str(ROOT), str(ROOT), *words.split()]) == command.OK
-    (row,) = json.loads(capsys.readouterr().out)["figures"]
-    assert row["name"] == "cache.incr ops_s"
-
-
 @pytest.mark.heavy
 @pytest.mark.net
 def test_a_secure_ring_rejects_a_client_without_its_access_key() -> None:

@@ -79,13 +79,6 @@ def test_maintenance_must_end_in_the_first_half(ended_s, failures):
     assert [good for good, _ in verdicts if not good] == failures
 
 
-def test_a_result_without_descriptors_is_still_evaluated():
-    result = result_of()
-    for sample in result["samples"]:
-        del sample["descriptors"]
-    assert all(good for good, _ in checks.verdicts(result))
-
-
 def test_the_hard_links_of_a_snapshot_use_no_space(tmp_path):
     (tmp_path / "table").write_bytes(bytes(1_000))
     (tmp_path / "link").hardlink_to(tmp_path / "table")
