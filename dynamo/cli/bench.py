@@ -201,11 +201,6 @@ def _on_existing_ring(
     then = load if settings.rate else "raise the rate until the ring misses the goal"
     plan = f"This will {first} the new bucket {benchmark.bucket} of {about}, then {then}."
     shell.notify(escaped(plan))
-    if workload.groups:
-        shell.warn(
-            "This workload writes to ordered groups. After a ring's first write to a group, it "
-            "cannot be downgraded below 0.4.0, even once the keys are deleted."
-        )
     confirm(shell, "yes", yes, "The benchmark can slow down other clients")
     conditions = _ring_conditions(shell.connection, ring, workload)
     with StopSignals() as stop_signals, benchview.progress(shell.json) as progress:

@@ -213,12 +213,11 @@ groups:
           summary: "{{ $labels.instance }} restarted three times within an hour"
           action: "check its log (under systemd: journalctl -u dynamo@NAME) for the cause, such as a failing disk or lack of memory"
           runbook: "dynamo docs restart-and-upgrade#startup-failures-and-exit-codes"
-      # The second condition finds bursts between scrapes. The third is for nodes before 0.8.0.
+      # The second condition finds bursts between scrapes.
       - alert: DynamoFileDescriptorsLow
         expr: >
           dynamo_connection_limit_ratio > 0.8
           or increase(dynamo_ports_shut_total[10m]) > 0
-          or (process_open_fds{job="dynamo"} / process_max_fds > 0.4 unless dynamo_connection_limit_ratio)
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is running out of file descriptors, and accepts no new clients at its connection limit"

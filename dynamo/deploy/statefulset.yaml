@@ -59,7 +59,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: dynamo}
     spec:
-      # Nodes before 0.8.0 can mistake the variables of a Service for settings.
+      # The names of a Service's variables can look like those of settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 60

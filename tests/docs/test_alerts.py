@@ -78,8 +78,6 @@ WELL = {
     'dynamo_ports_shut_total{job="dynamo"': "0x100",
     "dynamo_log_blocked_seconds{": "0.001x100",
     "dynamo_log_lines_dropped_total{": "0x100",
-    'process_open_fds{job="dynamo"': "500x100",  # mostly tables
-    'process_max_fds{job="dynamo"': "1024x100",
     'dynamo_gateway_requests_total{protocol="http",outcome="ok"': "0+600000x100",
     'dynamo_gateway_requests_total{protocol="http",outcome="not_found"': "0+600000x100",
     'dynamo_gateway_requests_total{protocol="redis",outcome="ok"': "0+6000x100",
@@ -222,10 +220,6 @@ SITUATIONS = {
         "DynamoFileDescriptorsLow",
         {'dynamo_ports_shut_total{job="dynamo",instance="n1"}': "0x97 1x3"},
     ),
-    "a node before 0.8.0 nears half of its descriptors": (
-        "DynamoFileDescriptorsLow",
-        {'dynamo_connection_limit_ratio{job="dynamo",instance="n1"}': "_x100"},
-    ),
     "a slow log drops lines": (
         "DynamoLogBlocked",
         {'dynamo_log_lines_dropped_total{instance="n1"}': "0x97 40x3"},
@@ -268,7 +262,7 @@ def test_thresholds_match_the_limits_of_a_node_and_the_checks_of_doctor() -> Non
     defaults, slow_s = Config(), link_checks.SLOW_MS / 1000
     ratio_max = CONNECTION_LIMIT_RATIO_MAX
     expected = {
-        "DynamoFileDescriptorsLow": [ratio_max, ratio_max * CLIENTS_SHARE],
+        "DynamoFileDescriptorsLow": [ratio_max],
         "DynamoLogBlocked": [LOG_BLOCKED_S],
         "DynamoHintBacklogHigh": [defaults.hint_bytes_max / 2],
         "DynamoHintsOld": [defaults.hint_window_ms / 1000 / 2],
