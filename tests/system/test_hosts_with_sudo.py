@@ -84,7 +84,9 @@ def upgrade_and_downgrade(operator: Operator) -> None:
     assert operator.hosts.run(1, "ls /opt; umount /opt/dynamo /opt /kept") == "dynamo\n"
 
     printed = continue_after(operator, "dynamo hosts upgrade new", "Restarting n1", 0.7)
-    assert re.findall(r"(\S+) needs (\S+)", printed) == [("10.0.0.2", "sortedcontainers")]
+    replaced = re.findall(r"(\S+) needs (\S+) \S+, and has (?!none)", printed)
+    assert replaced == [("10.0.0.2", "sortedcontainers")]
+    assert "10.0.0.3 needs packaging" in printed, "a new dependency is installed"
     assert f"responding nodes run {CURRENT}" in printed
     printed = continue_after(operator, "dynamo hosts downgrade old n3", "Restarting n3", 0.7)
     assert f"n3 runs {PREVIOUS}" in printed

@@ -16,7 +16,6 @@ from dynamo.client.formatting import join_words
 
 Verdict = tuple[bool | None, str]  # good, bad or a warning (None), and a sentence
 OTHERS_BUSY_MAX = 0.2  # cores
-
 FAILURES = {
     "refused": "rejected as overload", "error": "returned an error", "timeout": "timed out",
     "maybe": "may have been applied", "unsent": "not sent because of the backlog",
