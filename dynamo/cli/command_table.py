@@ -42,8 +42,7 @@ COMMANDS = {
     "verify": "dynamo.cli.nodes.backup:verify",
     "restore": "dynamo.cli.nodes.restore:restore",
     "salvage": "dynamo.cli.nodes.salvage:salvage",
-    "quarantine": "dynamo.cli.nodes.aside:quarantine",
-    "aside": "dynamo.cli.nodes.aside:aside",
+    "quarantine": "dynamo.cli.nodes.quarantine:quarantine",
     "node": "dynamo.cli.nodes.node:node",
     "config": "dynamo.cli.nodes.config:config",
     "keys": "dynamo.cli.nodes.keys:keys",
@@ -58,8 +57,7 @@ POSIX_ONLY = (
     *("backup", "bench", "demo", "gateway", "hosts", "node"),
     *("restore", "rollback", "salvage", "verify"),
 )
-# The sections of `dynamo --help`, defined here so that help does not import the commands. They list
-# every command except hidden aliases.
+# The sections of `dynamo --help`, defined here so that help does not import the commands.
 SECTIONS = {
     "Start here": {
         "demo": "Watch a ring survive a node failure and a network partition",

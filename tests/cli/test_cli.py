@@ -61,7 +61,7 @@ from tests.support.fakes.stalls import ignore_stalls
 NOBODY = "dynamo://127.0.0.1:9"
 # The commands that do not connect to a ring.
 WITHOUT_URL = (
-    *("cluster init", "completion", "config", "demo", "docs", "keys init", "keys renew"),
+    *("completion", "config", "demo", "docs", "keys init", "keys renew"),
     "keys update",
     *("keys update", "node start", "restore", "salvage", "sim", "verify"),
 )
@@ -91,7 +91,7 @@ def test_help_begins_with_examples_and_names_the_common_options(
         assert main([*words.split(), flag]) == exits.OK
         out = capsys.readouterr().out
         assert out.startswith("Examples:\n  ")
-        assert command.hidden or f"dynamo {words.split()[0]}" in out.partition("Usage:")[0]
+        assert f"dynamo {words.split()[0]}" in out.partition("Usage:")[0]
         assert "--json" in out
         assert ("  --url URL" in out) != words.startswith(WITHOUT_URL)
         assert ("  --timeout TIME" in out) == (words == "demo" or not words.startswith(WITHOUT_URL))
@@ -104,9 +104,7 @@ def test_no_command_prints_help(argv: list[str], capsys: pytest.CaptureFixture[s
     assert capsys.readouterr().out.startswith("Examples:")
 
 
-@pytest.mark.parametrize(
-    ("words", "command"), [x for x in every_command() if " " in x[0] and not x[1].hidden], ids=str
-)
+@pytest.mark.parametrize(("words", "command"), [x for x in every_command() if " " in x[0]], ids=str)
 def test_group_help_shows_whole_summaries(
     words: str, command: click.Command, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -123,20 +121,13 @@ def test_rotate_help_names_its_default_file(capsys: pytest.CaptureFixture[str]) 
 
 def test_every_command_is_listed_once_in_the_help() -> None:
     listed = [name for commands in SECTIONS.values() for name in commands]
-    assert sorted([*listed, "aside"]) == sorted(COMMANDS)
+    assert sorted(listed) == sorted(COMMANDS)
 
 
-@pytest.mark.parametrize(
-    ("alias", "preferred"), [("aside", "quarantine"), ("cluster init", "config init")]
-)
-def test_alias_is_hidden_and_has_the_help_of_its_command(
-    alias: str, preferred: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    *parent, name = alias.split()
-    assert f"\n  {name} " not in run_text(capsys, *parent, "--help")[0]
-    original = run_text(capsys, *preferred.split(), "--help")[0].partition("Usage:")[2]
-    text = run_text(capsys, *alias.split(), "--help")[0]
-    assert text.endswith(f"An alias of `dynamo {preferred}`.\n" + original.partition("\n")[2])
+def test_every_option_has_one_long_name() -> None:
+    for name, each in every_command():
+        for option in each.params:
+            assert sum(x.startswith("--") for x in option.opts) <= 1, (name, option.opts)
 
 
 @pytest.mark.parametrize("words", [[], ["node"], ["node", "stop"]])

@@ -388,12 +388,6 @@ def test_clear_unstages_all_changes_or_those_of_one_node(ring: AdminFakeRing, ca
     assert "Nothing is staged." in command_text(capsys, "cluster", "clear")
 
 
-def test_cluster_init_is_an_alias_of_config_init(tmp_path: Path, capsys: Out) -> None:
-    result = command_json(capsys, "cluster", "init", str(tmp_path / "ring"), "--nodes", "2")
-    assert [Path(file).name for file in result["files"]] == ["n1.toml", "n2.toml"]
-    assert any("node start" in line for line in result["next"])
-
-
 # --- tasks --------------------------------------------------------------------------------------
 
 
@@ -735,7 +729,7 @@ def test_nodes_join_and_leave_a_real_ring_through_the_cli(
     monkeypatch.setenv("DYNAMO_CLUSTER_PARTITIONS", "64")
     monkeypatch.setenv("DYNAMO_TUNING_GOSSIP_MS", "100")
     monkeypatch.delenv("DYNAMO_URL", raising=False)
-    created = command_json(capsys, "cluster", "init", str(tmp_path), "--nodes", "3", *options)
+    created = command_json(capsys, "config", "init", str(tmp_path), "--nodes", "3", *options)
     monkeypatch.setenv("DYNAMO_URL", f"{created['url']}?timeout=10s")
     with ExitStack() as running:
         for file in created["files"]:

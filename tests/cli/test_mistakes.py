@@ -88,7 +88,6 @@ CHANGES_RING = {
 CHANGES_HOSTS = {
     f"hosts {action}" for action in ("add", "downgrade", "restart", "restore", "start", "upgrade")
 }
-ALIASES = {"aside", "cluster init"}
 # See `test_guards.py` for those that act in bulk.
 CHANGES_DATA = {
     *("add", "bench", "bucket clear", "bucket set", "delete", "demo", "gateway", "import", "put"),
@@ -113,7 +112,7 @@ def command_names(group: click.Group) -> Iterator[str]:
 
 
 def test_every_command_is_classified():
-    classified = [*CHANGES_RING, *CHANGES_HOSTS, *ALIASES, *CHANGES_DATA, *WRITES_FILES, *READS]
+    classified = [*CHANGES_RING, *CHANGES_HOSTS, *CHANGES_DATA, *WRITES_FILES, *READS]
     assert sorted(command_names(cli)) == sorted(classified)
 
 

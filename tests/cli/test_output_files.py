@@ -26,7 +26,7 @@ WRITERS = {
 }
 # The other commands that take a path: they read it, never replace it, or exist to update it.
 OTHERS = {
-    *("backup", "cluster init", "config check", "config init", "config show", "demo", "gateway"),
+    *("backup", "config check", "config init", "config show", "demo", "gateway"),
     *("import", "keys admit", "keys init", "keys new", "keys renew", "keys rotate", "keys update"),
     *("node start", "node stop", "restore", "salvage", "secret install", "secret retire"),
     *("secret status", "secret use", "sim replay", "sim run", "verify"),
@@ -72,7 +72,7 @@ def test_every_command_that_takes_a_path_is_classified():
         return isinstance(parameter.type, click.Path) or "FILE" in (parameter.metavar or "")
 
     paths = {name for name, x in all_commands().items() if any(map(is_path, x.params))}
-    assert paths | {"cluster init"} == {*WRITERS, *OTHERS}
+    assert paths == {*WRITERS, *OTHERS}
 
 
 @pytest.mark.parametrize("command", WRITERS)

@@ -41,8 +41,7 @@ from dynamo.admin.progress import ignore_progress
 from dynamo.admin.tasks import running_task
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import DRY_RUN, YES, check_dry_run, confirm, print_staged
-from dynamo.cli.common.shared import Shell, alias, command, group
-from dynamo.cli.nodes.config import init as init_of_config
+from dynamo.cli.common.shared import Shell, command, group
 from dynamo.client.formatting import escaped, join_words, plural
 from dynamo.core.base import reports
 from dynamo.core.base.config import check_site_name
@@ -660,7 +659,6 @@ def clear(shell: Shell, node: str, dry_run: bool) -> None:
     shell.print_result({"forgotten": cleared, "staged": left}, f"Cleared: {described}.", "")
 
 
-init = alias(init_of_config, "init", "config init")
 STAGING = (join, leave, remove, replace, reweight, replicas, scatter_width)
-for verb in (init, *STAGING, plan, commit, clear):
+for verb in (*STAGING, plan, commit, clear):
     cluster.add_command(verb)

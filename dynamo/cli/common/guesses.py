@@ -15,7 +15,7 @@ GUESSES = {
     "delete": ("del", "rm"),
     "touch": ("expire",),
     "docs": ("man", "manual"),
-    "config init": ("init", "node init"),
+    "config init": ("init", "cluster init", "node init"),
     "node start": ("start", "serve", "server"),
     "node stop": ("stop",),
     "cluster join": ("join", "node add", "node join", "cluster add"),

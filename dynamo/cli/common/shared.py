@@ -18,7 +18,6 @@ import textwrap
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
-from inspect import cleandoc
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
@@ -428,18 +427,9 @@ class CommandGroup(HelpFirst, click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and not ctx.resilient_parsing and self.get_command(ctx, args[0]) is None:
-            commands = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
-            known = [name for name, each in commands.items() if each and not each.hidden]
+            known = self.list_commands(ctx)
             raise click.UsageError(unknown_command(ctx.command_path, args[0], known), ctx)
         return super().resolve_command(ctx, args)
-
-
-def alias(original: click.Command, name: str, preferred: str) -> click.Command:
-    """Return a hidden copy of a command, whose help refers to `dynamo PREFERRED`."""
-    hidden = copy(original)
-    hidden.name, hidden.hidden = name, True
-    hidden.help = f"An alias of `dynamo {preferred}`.\n\n{cleandoc(original.help or '')}"
-    return hidden
 
 
 _COMMON = (
@@ -458,7 +448,7 @@ _COMMON = (
         help="How long to wait for the response to each request: 2, 500ms, 2s or 1m.",
     ),
 )
-# The `common_help` of a command that contacts no ring, but has always accepted these options.
+# The `common_help` of a command that contacts no ring, but accepts these options.
 NO_RING = {"url": "", "timeout": ""}
 
 Function = Callable[..., Any]

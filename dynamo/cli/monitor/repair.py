@@ -101,9 +101,7 @@ class PartitionRange(show.ParamType):
 )
 @click.option("--node", metavar="NODE", help="Repair only the partitions of NODE.")
 @click.option("-b", "--bucket", metavar="NAME", help="Wait only for this bucket. Default: all.")
-@click.option(
-    "--scrub", "--read", is_flag=True, help="First read every row from disk to detect corruption."
-)
+@click.option("--scrub", is_flag=True, help="First read every row from disk to detect corruption.")
 @click.option(
     "--rate",
     type=click.FloatRange(0.001),

@@ -58,7 +58,6 @@ _KINDS = {
 )
 @click.option(
     "--quarantined",
-    "--aside",
     is_flag=True,
     help="Include quarantined keys. This may bring back deleted values.",
 )

@@ -74,7 +74,6 @@ PROFILE = click.option(
 )
 PLANT = click.option(
     "--bug",
-    "--plant",
     "plant",
     type=BugName(),
     default="",

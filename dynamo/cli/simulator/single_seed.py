@@ -202,7 +202,6 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
 @SEED_OR_FILE
 @click.option(
     "--invariant",
-    "--number",
     "number",
     metavar="I1",
     help="The invariant that must still be violated. Default: the first one reported.",
@@ -216,7 +215,6 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
 )
 @click.option(
     "--description",
-    "--sentence",
     "sentence",
     metavar="TEXT",
     help="A one-sentence description of the bug, saved in the file.",

@@ -23,7 +23,7 @@ from dynamo.admin.quarantine_advice import advise, describe_unexamined
 from dynamo.admin.survey import Survey, collect_survey
 from dynamo.cli.common import exits
 from dynamo.cli.common.changing import YES
-from dynamo.cli.common.shared import Shell, alias, command
+from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import join_words, plural
 
 
@@ -38,12 +38,9 @@ from dynamo.client.formatting import join_words, plural
     """
 )
 @click.option(
-    "--restore",
-    "--offer",
-    is_flag=True,
-    help="Return the keys to the ring, even if they were deleted.",
+    "--restore", is_flag=True, help="Return the keys to the ring, even if they were deleted."
 )
-@click.option("--purge", "--forget", is_flag=True, help="Delete the quarantined keys permanently.")
+@click.option("--purge", is_flag=True, help="Delete the quarantined keys permanently.")
 @click.option("--node", metavar="NODE", default="", help="Act only on keys held by NODE.")
 @click.option(
     "--all",
@@ -109,9 +106,6 @@ def quarantine(
     for paragraph in describe_unexamined(unexamined):
         shell.notify(f"\n{paragraph}")
     return exits.OK if has_keys else exits.ABSENT
-
-
-aside = alias(quarantine, "aside", "quarantine")
 
 
 def _check_synced(survey: Survey, holders: list[KeyHolder]) -> None:
