@@ -10,7 +10,7 @@ from dynamo.admin.health.findings import CRITICAL, DEGRADED, WAIT_COMMAND, Check
 from dynamo.admin.survey import Survey
 from dynamo.client.formatting import join_words, natural_order, plural
 from dynamo.core.base import reports
-from dynamo.core.cluster.hosts import find_shared_hosts, host_zone
+from dynamo.core.cluster.hosts import find_shared_hosts
 
 SEEDS_SHOWN = 3
 FROM_OTHER_RING = "from another ring with the same name and secret"
@@ -191,15 +191,3 @@ def shared_hosts(ring: Topology, members: Mapping[str, reports.Member]) -> Findi
         return None
     effect = "the loss of one host can lose acknowledged writes"
     return Finding(shared.problem, suggest.from_node(shared.fix), effect, nodes=shared.nodes)
-
-
-def uncompiled_nodes(survey: Survey) -> list[str]:
-    """Return the nodes that report an uncompiled build, unless the ring is for development.
-
-    Embedded, demo and development rings have only loopback addresses. Nodes of the earliest
-    releases do not report their build.
-    """
-    if all(host_zone(address.host).startswith("127.") for address in survey.ring.nodes.values()):
-        return []
-    builds = {name: reply.get("build") for name, reply in survey.replies.items()}
-    return [name for name, build in builds.items() if build and not build.endswith("-compiled")]

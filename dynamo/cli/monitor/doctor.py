@@ -8,7 +8,6 @@ import click
 
 from dynamo.admin.health.checks import CHECKS, Check, findings
 from dynamo.admin.health.collect import collect_all
-from dynamo.admin.health.deployment_checks import uncompiled_nodes
 from dynamo.admin.health.findings import LEVELS, CheckInput, Finding
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
@@ -43,8 +42,7 @@ def doctor(shell: Shell, show_all: bool = False) -> int:
         passed = [name for name in checks if not by_check[name]]
         unchecked = {check.name: names for check in CHECKS if (names := check.unchecked(inputs))}
         coverage = {"silent": inputs.survey.silent, "unchecked": unchecked}
-        notes = {"uncompiled": uncompiled_nodes(inputs.survey)}
-        shell.emit(head | {"checks": checks, "passed": passed} | coverage | notes)
+        shell.emit(head | {"checks": checks, "passed": passed} | coverage)
     else:
         _print_passed(shell, inputs, [x for x in CHECKS if not by_check[x.name]], show_all)
         _print_findings(shell, inputs, by_check)
