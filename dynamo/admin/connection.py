@@ -7,6 +7,7 @@ quickly.
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
@@ -14,7 +15,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo.admin import suggest
 from dynamo.admin.consequences import Risk, log_risk
-from dynamo.client.errors import ClientClosed, ConfigurationError, ConnectionFailed, WrongRing
+from dynamo.admin.errors import Refused
+from dynamo.admin.releases import (
+    NodeReleases,
+    UnsupportedNode,
+    describe_unsupported,
+    unsupported_ring,
+)
+from dynamo.client.errors import (
+    ClientClosed,
+    ConfigurationError,
+    ConnectionFailed,
+    DynamoError,
+    WrongRing,
+)
 from dynamo.client.formatting import join_words, natural_order
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
@@ -31,6 +45,7 @@ QUERY_TIMEOUT_S = 2.0
 # The initial timeout. Only nodes that are not reported down are given longer.
 FIRST_ROUND_S = 0.4
 SMALL_TIMEOUT_S = 0.5  # for a small request to a node that did not respond
+RECOUNT_S = 5.0  # how long a ring counts as supported, although some of its nodes are not
 HANDSHAKE_WITH = "the handshake with"  # how the error for a rejected access key begins
 DNS_HINT = "DNS has no address for {}: check the host names and the name servers. "
 DROPPED_HINT = (
@@ -51,8 +66,8 @@ SMALL_ONLY_FIX = (
 class Topology(NamedTuple):
     """One node's view of the ring. `owners[partition]` is a partition's preference list.
 
-    `sites` are oldest first, and empty if a member does not support them. With several, `n` is that
-    of the oldest, and quorums must be counted in `of_site`.
+    `sites` are oldest first, and empty from a node of 0.10.0 that has yet to meet a member. With
+    several, `n` is that of the oldest, and quorums must be counted in `of_site`.
     """
 
     cluster: str
@@ -112,6 +127,8 @@ class AdminConnection:
         self._ignored_by: set[Address] = set()  # shared with the transport
         self._diagnosed: set[Address] = set()  # those that `small_only` has examined
         self._ring_id: RingId | None = None  # the first ring that responded
+        self._releases = NodeReleases(self._refuse_unsupported_ring)  # shared with the transport
+        self._recount_at = 0.0
 
     def close(self) -> None:
         """Close the clients that `client` has returned, and reject further requests."""
@@ -168,6 +185,7 @@ class AdminConnection:
             tag = b"" if self._ring_id is None else self._ring_id.tag
             self._transport.pin = self._pin = Pin(_wrong_ring, tag)
             self._transport.ignored_by = self._ignored_by
+            self._transport.releases = self._releases
         elif self._key_file:  # a rotation of the ring's secret changes it
             with suppress(ConfigurationError):
                 self._transport.key = read_key(self._key_file)
@@ -226,6 +244,47 @@ class AdminConnection:
             hint="Check the nodes' logs and seeds",
         )
 
+    def _refuse_unsupported_ring(self) -> None:
+        """Raise UnsupportedRing if most responding members run an unsupported release."""
+        if time.monotonic() < self._recount_at:
+            return
+        from dynamo.core.base.messages import RingIs
+
+        transport, unsupported = self.transport, self._releases.unsupported
+        sources = {str(address): address for address in unsupported.copy()}
+        responses = transport.identify(sources, self.query_timeout, 1).values()
+        if not (rings := [x.message for x in responses if isinstance(x.message, RingIs)]):
+            return
+        ring = Topology.of(rings[0])
+        members = self._known or ring.nodes  # an unsupported node may have missed ring changes
+        asked = {str(x): x for x in members.values()} | self.seeds()
+        for timeout in (self.first_timeout, self.query_timeout):
+            replies = transport.ask_releases(asked, timeout)
+            old = {x.name: x for x in unsupported.copy().values() if x.name in members}
+            if len(old) <= len(replies.keys() & members.keys()):
+                self._known, self._recount_at = dict(members), time.monotonic() + RECOUNT_S
+                return
+            if 2 * len(old) > len(members):  # whatever the silent members run
+                break
+        self.mark_reported()
+        statuses = {x: replies[x] for x in ring.nodes if "version" in replies.get(x, ())}
+        raise unsupported_ring(ring, old, statuses)
+
+    def unsupported(self, nodes: Mapping[str, Address]) -> dict[str, UnsupportedNode]:
+        """Of nodes that did not respond, return those that run an unsupported release."""
+        known = self._releases.unsupported.copy()
+        return {name: known[address] for name, address in nodes.items() if address in known}
+
+    def mark_reported(self) -> None:
+        """Leave the unsupported nodes out of `unreported_cause`."""
+        self._diagnosed.update(self._releases.unsupported.copy())
+
+    def _unsupported_error(self, nodes: Mapping[str, Address], hint: str = "") -> Refused | None:
+        if not (versions := {x.name: x.version for x in self.unsupported(nodes).values()}):
+            return None
+        self._diagnosed.update(nodes[name] for name in self.unsupported(nodes))
+        return Refused(describe_unsupported(versions), hint=hint or None, code="old_version")
+
     def seeds(self) -> dict[str, Address]:
         """The nodes that the URL names, each by its address."""
 
@@ -236,13 +295,15 @@ class AdminConnection:
             addresses[seed] = Address(host, int(port))
         return addresses
 
-    def unreachable(self, names: Iterable[str]) -> ConnectionFailed:
+    def unreachable(self, names: Iterable[str]) -> ConnectionFailed | Refused:
         """Build the error to raise when none of these nodes responded."""
         from dynamo.admin.node_advice import START, node_advice
         from dynamo.net.launch import Launch
         from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, UNRESOLVED
 
         names = list(names)
+        if refusal := self._unsupported_error(self._addresses_of(names)):
+            return refusal
         if rejection := self._rejection(names):
             return rejection
         if error := self._small_only_error(self._addresses_of(names)):
@@ -285,7 +346,9 @@ class AdminConnection:
         return self._rejection(suspects) if suspects else None
 
     def explained(self, name: str, text: str) -> str:
-        """Add the cause to a text about a member's silence, if that is the key or the path."""
+        """Add the cause to a text about a member's silence, if that is known."""
+        if refusal := self._unsupported_error(self._addresses_of([name])):
+            return f"{text}: {refusal}"
         if error := self.rejection([name]):
             return f"{text}: the handshake failed, as {error.seeds[name]}"
         if self.small_only(self._addresses_of([name])):
@@ -299,10 +362,15 @@ class AdminConnection:
         timeout = min(SMALL_TIMEOUT_S, self.query_timeout)
         return self.transport.small_only(running, timeout) if running else []
 
-    def unreported_cause(self) -> ConnectionFailed | None:
+    def unreported_cause(self) -> DynamoError | None:
         """Return why running members did not respond, for a command that has not said so."""
         members = {name: at for name, at in self._known.items() if at not in self._diagnosed}
-        return self.rejection() or self._small_only_error(members)
+        old = {str(at): at for at in self._releases.unsupported.copy() if at not in self._diagnosed}
+        return (
+            self._unsupported_error(old, "Such nodes count as down")
+            or self.rejection()
+            or self._small_only_error(members)
+        )
 
     def _small_only_error(self, nodes: Mapping[str, Address]) -> ConnectionFailed | None:
         if not (names := self.small_only(nodes)):
@@ -327,10 +395,7 @@ class AdminConnection:
         return self.ring().nodes
 
     def reported_down(self, nodes: Mapping[str, Address]) -> set[str]:
-        """The members that the first node to respond considers down, if it reaches a majority.
-
-        Nodes before 0.5.0 report none.
-        """
+        """The members that the first node to respond considers down, if it reaches a majority."""
         rings = self.transport.ring(nodes, self.first_timeout).values()
         return {name for ring in rings for name in ring.down if name in nodes}
 

@@ -38,7 +38,7 @@ def measure_lag(connection: AdminConnection, survey: Survey) -> list[SiteLag]:
 
     The bounds hold when this returns, so call it after any other query.
     """
-    if not survey.ring.is_multi_site:
+    if not survey.ring.is_multi_site or survey.refusal:
         return []
     began = time.monotonic()
     bounds = combined(query_responding(connection, survey, reports.STATUS))

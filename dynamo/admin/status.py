@@ -98,7 +98,7 @@ def site_statuses(survey: Survey, membership: Membership) -> list[SiteStatus]:
             site_availability(CheckInput(part, membership))
         )
         r, w = (part.r, part.w) if part.ring.n else (0, 0)
-        available = is_available if part.replies else None
+        available = is_available if part.replies and not survey.refusal else None
         status = SiteStatus(site.name, site.state, site.n, r, w, tuple(part.ring.nodes), available)
         if scatter := membership.scatter.get(site.name):
             status = replace(status, scatter_width=scatter["width"], peers=scatter["peers"])

@@ -6,14 +6,15 @@ Timeouts are extended by the time that connecting to a distant node takes (see `
 and by a slow first lookup of a host name.
 
 An `AdminTransport` can be pinned to one ring, so that a command that waits or asks for confirmation
-does not continue on a ring that has been recreated at the same addresses.
+does not continue on a ring that has been recreated at the same addresses. With `releases`, it also
+leaves out the nodes that run an unsupported release.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -23,6 +24,7 @@ import msgspec
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
+from dynamo.admin.releases import NodeReleases, describe_unsupported
 from dynamo.client.errors import AccessDenied
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
@@ -36,6 +38,8 @@ from dynamo.net.tcp_probe import OPEN, PROBES_MAX, REJECTED, probe_ports, securi
 
 REQ = 1
 SMALL_QUERY = "ping"  # unknown to every release, so its response is {} and fits into one packet
+STATUS_ROLES = ("metrics", "admin")  # as in `core.cluster.access`, which is slow to import
+RELEASE_TIMEOUT_S = 0.4  # for the release of a node that has just responded
 RETRY_TIMEOUT_S, RETRY_DELAY_S = 1.0, 0.05  # retry delays after a timeout and after a rejection
 # How often a pending host name lookup is polled, and the maximum age of a cached result.
 LOOKUP_POLL_MS, LOOKUP_MAX_AGE_MS = 10, 10_000
@@ -97,6 +101,7 @@ class AdminTransport:
         """`key` is the access key, for nodes that require authentication."""
         self.key = key
         self.pin: Pin | None = None
+        self.releases: NodeReleases | None = None
         self._distances = Distances()
         # The nodes that were running but did not respond to their latest request.
         self.ignored_by: set[Address] = set()
@@ -177,6 +182,9 @@ class AdminTransport:
             req=REQ, timeout_ms=_ms(timeout), verb=str(verb), body=msgspec.json.encode(body)
         )
         reply = self.request({"": address}, message, timeout).get("")
+        if self.releases and (old := self.releases.unsupported.get(address)) and reply is None:
+            why = describe_unsupported({old.name: old.version})
+            return False, {"error": why, "try": "", "code": "old_version"}
         if reply is None:
             return None
         if isinstance(reply, m.Failed) and reply.code == DENIED:
@@ -204,7 +212,40 @@ class AdminTransport:
         responses = self.identify(nodes, timeout, enough)
         if self.pin is not None and not self.pin.tag:
             self.pin.tag = next((response.tag for response in responses.values()), b"")
-        return {name: x.message for name, x in responses.items() if self._tag in (b"", x.tag)}
+        rings = {name: x.message for name, x in responses.items() if self._tag in (b"", x.tag)}
+        if (releases := self.releases) is None:
+            return rings
+        # A node that does not report its release in time is trusted with this one response.
+        unknown = {name: nodes[name] for name in rings if nodes[name] not in releases.supported}
+        self.ask_releases(unknown, min(timeout, RELEASE_TIMEOUT_S))
+        if not (old := [name for name in unknown if nodes[name] in releases.unsupported]):
+            return rings
+        releases.on_unsupported()
+        others = {name: address for name, address in nodes.items() if name not in old}
+        return self.ring(others, timeout, enough) if others else {}
+
+    def ask_releases(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Any]:
+        """Update `releases`, and return the replies of the supported nodes by their own names."""
+        if (releases := self.releases) is None or not nodes:
+            return {}
+        if self.key is not None and releases.may_read_status is None:
+            releases.may_read_status = self._has_metrics_role(nodes, timeout)
+        request = m.Status(req=REQ, timeout_ms=_ms(timeout), what=releases.query)
+        responses = self._exchange(nodes, dict.fromkeys(nodes, request), timeout, 0)
+        return {
+            x.sender: msgspec.json.decode(x.message.body)
+            for x in responses.values()
+            if isinstance(x.message, m.StatusIs) and self._tag in (b"", x.tag)
+        }
+
+    def _has_metrics_role(self, nodes: Mapping[str, Address], timeout: float) -> bool | None:
+        """Ask for the access key's rights, because a node logs every request that it denies."""
+        request = m.Status(req=REQ, timeout_ms=_ms(timeout), what=str(reports.RIGHTS))
+        for response in self._exchange(nodes, dict.fromkeys(nodes, request), timeout, 1).values():
+            if isinstance(response.message, m.StatusIs):
+                grants = msgspec.json.decode(response.message.body).get("allow")
+                return grants is None or any(role in STATUS_ROLES for role, *_ in grants)
+        return None
 
     def identify(
         self, nodes: Mapping[str, Address], timeout: float, enough: int = 0
@@ -321,6 +362,8 @@ class AdminTransport:
         enough: int = 0,
     ) -> dict[str, Message]:
         responses = self._exchange(nodes, messages, timeout, enough)
+        if self.releases and any(x in self.releases.unsupported for x in nodes.values()):
+            self.releases.on_unsupported()
         return {
             name: response.message
             for name, response in responses.items()
@@ -338,7 +381,10 @@ class AdminTransport:
         left = {name: str(address) for name, address in nodes.items()}  # not connected yet
         responses: dict[str, _Response] = {}
         places: dict[str, str] = {}  # the IP address and port of the others
-        poller, deadline = zmq.Poller(), time.monotonic() + timeout
+        poller, began = zmq.Poller(), time.monotonic()
+        deadline = began + timeout
+        checks = self._release_checks(nodes, messages, timeout)  # sent before `messages`
+        unsupported: set[str] = set()
         greetings = GreetingProbes(self._distances)
         try:
             while True:
@@ -350,13 +396,14 @@ class AdminTransport:
                         poller.register(socket, zmq.POLLOUT)
                 if any(_lookup(address).is_awaited for address in left.values()):
                     deadline = time.monotonic() + timeout
-                may_come = len(sockets) + len(left)
+                may_come = len(sockets) + len(left) - len(unsupported)
                 extra_s = greetings.poll([x for name, x in places.items() if name not in responses])
                 left_ms = int((deadline + extra_s - time.monotonic()) * 1000)
                 if left_ms <= 0:
                     greetings.give_up()
                     running = [name for name, x in places.items() if x in greetings.greeted]
                     self.ignored_by.update(nodes[name] for name in running)
+                    self._forget_releases(nodes[name] for name in checks)
                 own = sum(self._tag in (b"", response.tag) for response in responses.values())
                 if own >= (enough or may_come) or len(responses) >= may_come or left_ms <= 0:
                     if responses and not own and self.pin is not None:
@@ -366,14 +413,58 @@ class AdminTransport:
                 ready = poller.poll(min(left_ms, POLL_MS) if is_polling else left_ms)
                 for socket in [socket for socket, event in ready if event == zmq.POLLOUT]:
                     with suppress(zmq.Again):
-                        socket.send(_frame(messages[sockets[socket]], self._tag), zmq.DONTWAIT)
+                        message = checks.get(sockets[socket]) or messages[sockets[socket]]
+                        socket.send(_frame(message, self._tag), zmq.DONTWAIT)
                         poller.modify(socket, zmq.POLLIN)
-                responses |= _read([x for x, event in ready if event == zmq.POLLIN], sockets)
+                for socket, response in _read([x for x, event in ready if event == zmq.POLLIN]):
+                    check = checks.pop(name := sockets[socket], None)
+                    if check and not self._is_supported(nodes[name], response):
+                        unsupported.add(name)
+                        del places[name]
+                    elif check and check is not messages[name]:
+                        poller.modify(socket, zmq.POLLOUT)
+                        # A distant node needs the time for a second round trip.
+                        deadline = max(deadline, 2 * time.monotonic() - began)
+                    else:
+                        responses[name] = response
         finally:
-            self.ignored_by.difference_update(nodes[name] for name in responses)
+            self.ignored_by.difference_update(nodes[name] for name in (*responses, *unsupported))
             greetings.close()
             for socket in sockets:
                 socket.close(linger=0)
+
+    def _release_checks(
+        self, nodes: Mapping[str, Address], messages: Mapping[str, Message], timeout: float
+    ) -> dict[str, Message]:
+        """Return the first message to each node whose release must be read from its response."""
+        if (releases := self.releases) is None:
+            return {}
+        checks: dict[str, Message] = {}
+        check = m.Status(req=REQ, timeout_ms=_ms(timeout), what=releases.query)
+        for name, address in nodes.items():
+            message = messages[name]
+            query = message.what if isinstance(message, m.Status) else ""
+            if query == check.what:
+                checks[name] = message
+            elif isinstance(message, m.Ring) or query in (SMALL_QUERY, reports.RIGHTS):
+                continue  # these must work even if large responses are lost
+            elif address not in releases.supported:
+                checks[name] = check
+        return checks
+
+    def _is_supported(self, address: Address, response: _Response) -> bool:
+        """Record a node's release. One that rejects the query also decides on the request."""
+        reply = response.message
+        if not (self.releases and isinstance(reply, m.StatusIs)):
+            return True
+        if self._tag not in (b"", response.tag):
+            return True  # `_exchange` reports another ring
+        return self.releases.record(address, response.sender, msgspec.json.decode(reply.body))
+
+    def _forget_releases(self, silent: Iterable[Address]) -> None:
+        if self.releases:
+            for address in silent:
+                self.releases.unsupported.pop(address, None)
 
     def _socket(self, place: str, kind: int = zmq.DEALER) -> zmq.Socket[bytes]:
         socket = _context().socket(kind)
@@ -408,7 +499,7 @@ def _ms(timeout: float) -> int:
 
 
 def _frame(message: Message, pinned: bytes) -> bytes:
-    # Queries have no tag, because nodes up to 0.4.0 would not respond to that of another ring.
+    # Queries have no tag, so that a node of another ring responds, and can be identified.
     tag = pinned if pinned and not isinstance(message, m.Ring | m.Status) else NO_TAG
     # Use a new sender id for each frame, because a frame's age is estimated from its sender's
     # earlier frames.
@@ -443,10 +534,7 @@ def _rejection_text(reply: Message) -> str:
     return reply.text if isinstance(reply, m.Failed) else "unexpected response"
 
 
-def _read(
-    ready: list[zmq.Socket[bytes]], sockets: Mapping[zmq.Socket[bytes], str]
-) -> dict[str, _Response]:
-    responses: dict[str, _Response] = {}
+def _read(ready: list[zmq.Socket[bytes]]) -> Iterator[tuple[zmq.Socket[bytes], _Response]]:
     for socket in ready:
         frame = socket.recv()
         try:
@@ -457,5 +545,4 @@ def _read(
         if replies and isinstance(replies[0], m.OtherRing):
             tag = replies.pop(0).tag
         if replies and isinstance(replies[0], m.Answer) and replies[0].req == REQ:
-            responses[sockets[socket]] = _Response(replies[0], tag, sender)
-    return responses
+            yield socket, _Response(replies[0], tag, sender)

@@ -6,10 +6,9 @@ import os
 import platform
 
 from dynamo.admin.connection import FIRST_ROUND_S, is_rejection
-from dynamo.admin.survey import Survey, describe_versions
+from dynamo.admin.survey import Survey, describe_versions, survey_any_release
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import escaped, join_words
-from dynamo.core.base import reports
 
 
 @command(
@@ -48,7 +47,7 @@ def version(shell: Shell) -> None:
     if os.name == "posix" and not has_rocksdb():  # no node runs on Windows
         shell.print("rocksdict is not installed, so new data directories use SQLite.")
     if survey is not None:
-        silent = f"; {join_words(survey.silent)}: no response" if survey.silent else ""
+        silent = f"; {join_words(survey.unresponsive)}: no response" if survey.unresponsive else ""
         shell.print(escaped(f"Ring {survey.ring.cluster}: {describe_versions(survey)}{silent}"))
 
 
@@ -60,8 +59,7 @@ def _ring(shell: Shell) -> Survey | None:
     if shell.timeout is None and not (shell.url or os.environ.get("DYNAMO_URL")):  # a local ring
         shell.timeout = FIRST_ROUND_S
     try:
-        ring = shell.connection.ring()
-        replies = shell.connection.query(reports.STATUS, ring.nodes)
+        return survey_any_release(shell.connection)
     except ConnectionFailed as error:
         if is_rejection(error):
             shell.warn(f"Could not read the node versions: {error}")
@@ -69,4 +67,3 @@ def _ring(shell: Shell) -> Survey | None:
     except Denied as error:
         shell.warn(f"Could not read the node versions: {error}")
         return None
-    return Survey(ring, {name: replies[name] for name in ring.nodes if name in replies})

@@ -72,6 +72,8 @@ def predict_availability(
 ) -> AvailabilityReport:
     """`without` has node names, "zone=NAME" and "site=NAME". Raises Refused for an unknown one."""
     survey, without = inputs.survey, list(without)
+    if survey.refusal:
+        raise survey.refusal
     failed = {name for item in without for name in _selected_nodes(inputs, item)}
     reply = next(iter(query_responding(connection, survey, reports.BUCKETS).values()), None)
     if reply is None:

@@ -458,6 +458,8 @@ class Check(NamedTuple):
 
     def unchecked(self, inputs: CheckInput) -> list[str]:
         """Return the members about which this check knows nothing."""
+        if inputs.survey.refusal and self.run is not versions:
+            return list(inputs.survey.ring.nodes)
         if self.replies is None:
             return [] if inputs.survey.replies else list(inputs.survey.ring.nodes)
         return [name for name in inputs.survey.ring.nodes if name not in self.replies(inputs)]
@@ -524,6 +526,8 @@ CHECKS = (
 
 def findings(inputs: CheckInput) -> dict[str, list[Finding]]:
     """Run all checks and return their findings by check name."""
+    if inputs.survey.refusal:
+        return {check.name: [] for check in CHECKS} | {"versions": [*versions(inputs)]}
     if inputs.survey.forwarded:  # no check has any input
         return {check.name: [] for check in CHECKS} | {"keys": [only_forwarded(inputs.survey)]}
     by_check = {check.name: list(check.run(inputs)) for check in CHECKS}

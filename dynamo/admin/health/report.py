@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass, field
 
 from dynamo.admin.connection import SMALL_ONLY_CAUSE, AdminConnection, is_rejection
-from dynamo.admin.health.collect import collect_basic
+from dynamo.admin.health.collect import collect_health
 from dynamo.admin.health.findings import CHANGING, HEALTHY, RECOVERING, CheckInput
 from dynamo.admin.health.verdict import Verdict, verdict
 from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
@@ -72,7 +72,7 @@ def await_health(
     def poll() -> tuple[CheckInput, Verdict] | None:
         is_last = time.monotonic() + POLL_S >= deadline
         try:
-            inputs = collect_basic(connection)
+            inputs = collect_health(connection)
         except ConnectionError as error:
             if is_last:
                 raise

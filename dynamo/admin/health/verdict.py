@@ -63,7 +63,8 @@ def verdict(inputs: CheckInput) -> Verdict:
 
 def _current_health(inputs: CheckInput, by_check: dict[str, list[Finding]]) -> Verdict:
     ranked = [each for check in by_check.values() for each in check if each.level != HEALTHY]
-    ranked.sort(key=lambda each: -LEVELS.index(each.level))
+    # An unsupported release comes first in its level, because only the first fix is shown.
+    ranked.sort(key=lambda each: (-LEVELS.index(each.level), each not in by_check["versions"]))
     if not ranked:
         count = len(inputs.survey.ring.nodes)
         every = "the node is" if count == 1 else f"all {count} nodes are"
@@ -80,6 +81,7 @@ def _current_health(inputs: CheckInput, by_check: dict[str, list[Finding]]) -> V
         and len(survey.unavailable) > 1
         and len(survey.sides()) < 2
         and not by_check["keys"]
+        and not survey.unsupported_versions()
     ):
         text = (
             f"{describe_unavailable(survey)}; all keys are readable and writable, and missed "

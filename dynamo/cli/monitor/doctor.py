@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from dynamo.admin.health.checks import CHECKS, Check, findings
-from dynamo.admin.health.collect import collect_all
+from dynamo.admin.health.collect import collect_all, collect_health
 from dynamo.admin.health.findings import LEVELS, CheckInput, Finding
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
@@ -29,7 +29,7 @@ def doctor(shell: Shell, show_all: bool = False) -> int:
     with 0 if there are no findings other than transient ones, 5 if there are, and 3 if no node is
     reachable.
     """
-    inputs = collect_all(shell.connection)
+    inputs = collect_health(shell.connection, collect_all)
     by_check = findings(inputs)
     problems = [finding for each in by_check.values() for finding in each if not finding.transient]
     if shell.json:
@@ -53,6 +53,8 @@ def doctor(shell: Shell, show_all: bool = False) -> int:
 
 def _print_passed(shell: Shell, inputs: CheckInput, passed: list[Check], show_all: bool) -> None:
     """List or count the checks that have no findings."""
+    if inputs.survey.refusal:
+        return
     if show_all:
         for check in passed:
             mark = ("partial", "yellow") if check.unchecked(inputs) else ("ok", "green")
@@ -95,7 +97,9 @@ def _print_row(
 def _print_summary(shell: Shell, inputs: CheckInput, count: int) -> None:
     nodes = inputs.survey.ring.nodes
     text = f"{plural(count, 'finding')}." if count else "No problems found."
-    if inputs.survey.silent:
+    if inputs.survey.refusal:
+        text += " The other checks cannot run on this ring."
+    elif inputs.survey.silent:
         responding = len(inputs.survey.replies)
         text += f" {responding} of {len(nodes)} nodes responded; the others were not checked."
     shell.print(show.text(text))

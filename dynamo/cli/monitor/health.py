@@ -9,7 +9,7 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.admin.health.availability import AvailabilityReport, predict_availability
-from dynamo.admin.health.collect import collect_basic
+from dynamo.admin.health.collect import collect_health
 from dynamo.admin.health.findings import HEALTHY, Finding
 from dynamo.admin.health.report import await_health
 from dynamo.admin.health.verdict import verdict
@@ -133,7 +133,7 @@ def _watch(shell: Shell) -> None:
     while True:
         warnings: tuple[Finding, ...] = ()
         try:
-            health = verdict(collect_basic(shell.connection))
+            health = verdict(collect_health(shell.connection))
             level = (health.label, LEVEL_STYLES[health.level])
             text = "; ".join([health.sentence, *health.problems])
             warnings = health.warnings

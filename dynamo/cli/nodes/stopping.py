@@ -14,13 +14,13 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 from dynamo.admin.connection import is_rejection
 from dynamo.admin.drain import check_safe_to_stop, last_node_warning
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.node_advice import START, STOP, node_advice
-from dynamo.admin.survey import collect_survey
+from dynamo.admin.survey import StatusReplies, Survey, survey_any_release
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, ring_directory
 from dynamo.client.formatting import duration_text
@@ -33,6 +33,13 @@ if TYPE_CHECKING:
     from dynamo.server.config import Settings
 
 WAIT_S, POLL_S, SAY_EVERY_S = 30.0, 0.02, 3.0
+# The fields that the safety check reads, and that the earliest releases do not report.
+_STATUS_DEFAULTS: dict[str, Any] = {
+    "unsynced": [],
+    "departed": False,
+    "awaits_ring": False,
+    "directory_error": "",
+}
 _LISTENING = "0A"  # of /proc/net/tcp
 
 
@@ -120,7 +127,7 @@ def _check(shell: Shell, settings: Settings) -> None:
         )
     shell.connection.url = url
     try:
-        survey = collect_survey(shell.connection)
+        survey = _with_unsupported(survey_any_release(shell.connection))
     except ConnectionError as error:
         if is_rejection(error):
             shell.warn(f"cannot check whether stopping is safe, because {error}")
@@ -131,6 +138,13 @@ def _check(shell: Shell, settings: Settings) -> None:
         check_safe_to_stop(survey, settings.name)
         if warning := last_node_warning(survey, settings.name):
             shell.warn(warning)
+
+
+def _with_unsupported(survey: Survey) -> Survey:
+    """Judge unsupported nodes like the others, because they may be serving clients."""
+    statuses = {name: {**_STATUS_DEFAULTS, **x.status} for name, x in survey.unsupported.items()}
+    replies = survey.replies | cast("StatusReplies", statuses)
+    return survey._replace(replies=replies, unsupported={}, refusal=None)
 
 
 # --- the process ----------------------------------------------------------------------------------
