@@ -44,7 +44,7 @@ def list_access_keys(connection: AdminConnection) -> list[reports.AccessKey]:
     ).get(contact.name)
     if reply is None:
         raise Unhealthy(f"{contact.name} did not list the access keys in time", hint="Try again")
-    return reply["keys"] if reply else []
+    return reply["keys"]
 
 
 def revoked_names(connection: AdminConnection) -> set[str]:
@@ -100,15 +100,7 @@ def register_key(
     action = rotation if grants is None else {"do": "new", "allow": grants}
     body = {"name": name, "public": public, **action}
     nodes = contact.up_among(connection.nodes())
-    try:
-        access_key = send_change(connection, contact, reports.CHANGE_KEY, body)
-    except Refused as refusal:
-        if "'replace new'" not in str(refusal):
-            raise
-        raise Refused(
-            f"{contact.name} would revoke the older key of {name}: first upgrade it to 0.9.0",
-            code="old_version",
-        ) from None
+    access_key = send_change(connection, contact, reports.CHANGE_KEY, body)
     if missing := _await_key(connection, nodes, public):
         effect = f"the new key of {name} has not reached {join_words(missing)}"
         warn(Risk(effect, f"Do not use it until this succeeds: {suggest.command('health')}"))
@@ -127,7 +119,7 @@ def _await_key(connection: AdminConnection, nodes: Mapping[str, Address], public
         missing[:] = sorted(
             name
             for name, reply in replies.items()
-            if not any(public in key["publics"] for key in reply.get("keys", []))
+            if not any(public in key["publics"] for key in reply["keys"])
         )
         return not missing
 

@@ -9,8 +9,6 @@ data. A run therefore has two steps:
 
 Between the steps, every acknowledged write is on some node, which keeps it until its snapshot. The
 run is complete if every node was still prepared at its snapshot, and knew of no other member.
-
-Nodes before 0.7.0 cannot prepare. With those, the ring must not change between the snapshots.
 """
 
 from __future__ import annotations
@@ -87,8 +85,6 @@ def ask_nodes(
             errors[name] = f"{NO_RESPONSE} within {timeout:g} s{late}"
         elif reply.code == m.DENIED and message.action in (reports.TAKE, reports.READ):
             raise Denied(reply.text)
-        elif reply.text.startswith("'' is not an absolute path"):
-            errors[name] = "--fetch needs 0.6.0 or later on this node"
         else:
             errors[name] = reply.text
     return bodies, errors
@@ -134,7 +130,7 @@ def _prepare(
         bodies, errors = ask_nodes(connection, prepare, addresses, min(PREPARE_S, timeout))
         existing = {name: why for name, why in errors.items() if reports.BACKUP_EXISTS in why}
         busy = {name: why for name, why in errors.items() if why.startswith(reports.BACKUP_BUSY)}
-        if not existing and not busy:  # any other error is that of an earlier release
+        if not existing and not busy:  # after any other error, the snapshot is not prepared
             full = _find_shared_shortages(bodies, into)
             ask_nodes(connection, {x: cancel[x] for x in full}, addresses, connection.query_timeout)
             return {x: why for x, why in errors.items() if why.startswith(NO_RESPONSE)} | full, {}
@@ -153,8 +149,6 @@ def _find_shared_shortages(bodies: Mapping[str, bytes], into: str) -> dict[str, 
     by_disk: dict[str, list[tuple[str, str, reports.PreparedBackup]]] = {}
     for name, body in bodies.items():
         prepared = json.loads(body)
-        if prepared is None:  # the node reports no space requirement
-            continue
         for place, copy in ((into or data_dirs, prepared), (data_dirs, prepared.get("checkpoint"))):
             if copy and copy["copy_bytes"]:
                 by_disk.setdefault(copy["disk"]["id"], []).append((name, place, copy))
@@ -173,21 +167,18 @@ def _find_shared_shortages(bodies: Mapping[str, bytes], into: str) -> dict[str, 
 def _find_disturbances(notes: Mapping[str, reports.Backup], names: list[str]) -> dict[str, str]:
     """Explain, by node, why the snapshots may not have every write."""
     errors = {}
-    versions = {note["ring_version"] for note in notes.values()}
     for name, note in notes.items():
-        for member in set(note.get("members", ())) - set(names):
+        for member in set(note["members"]) - set(names):
             errors[member] = "it joined the ring during the backup"
-        if note.get("prepared") is False:
+        if not note["prepared"]:
             errors[name] = "it restarted or stalled before its snapshot"
-        elif "prepared" not in note and len(versions) > 1:
-            errors[name] = "the ring changed during the backup, which needs 0.7.0 on this node"
     return errors
 
 
 def report_success(
     connection: AdminConnection, survey: Survey, backups: Sequence[reports.Backup]
 ) -> None:
-    """Tell the nodes of a finished backup its time, for their metrics. Earlier releases refuse."""
+    """Tell the nodes of a finished backup its time, for their metrics."""
     taken_ms = median_low(x["wall_ms"] - x["took_ms"] for x in backups)
     requests = {x["node"]: {"action": reports.SUCCEEDED, "offset": taken_ms} for x in backups}
     for _ in range(REPORT_TRIES):

@@ -26,9 +26,9 @@ from dynamo.net.addresses import Address
 
 # The time limit for planning a change to a large ring.
 CHANGE_S = 10.0
-# The timeout and polling interval for discovering a newly started node and its version.
+# The timeout and polling interval for discovering a newly started node.
 DISCOVERY_S, DISCOVERY_POLL_S = 5.0, 0.2
-# How long the nodes of a new ring may take to learn that all members support sites.
+# A node of 0.10.0 reports no sites until it has met every member, which may take this long.
 SITE_SUPPORT_S = 2.0
 REPLICAS_MAX, SCATTER_WIDTH_MAX = 255, 4_096  # as in `core.cluster.items`, which is slow to import
 _RING_CHANGES = (reports.STAGE, reports.CLEAR, reports.COMMIT, reports.DRAIN)
@@ -50,7 +50,7 @@ class ContactNode(NamedTuple):
         member = self.members.get(name)
         if member is None:
             return False
-        return member.get("can_rejoin", False) or member["status"] not in ("left", "removed")
+        return member["can_rejoin"] or member["status"] not in ("left", "removed")
 
     @property
     def members_up(self) -> int:
@@ -77,7 +77,7 @@ def serving_nodes(
     return [
         ContactNode(name, address, views[name])
         for name, address in nodes.items()
-        if "members" in views.get(name, {}) and not views[name].get("closed")
+        if name in views and not views[name]["closed"]
     ]
 
 
@@ -100,12 +100,8 @@ def choose_contact(connection: AdminConnection, avoid: str = "") -> ContactNode:
         if serving and asked is nodes:
             return serving[0]
     for view in views.values():
-        if view.get("closed"):
+        if view["closed"]:
             raise Refused(view["closed"], code="wrong_state")
-    if views:
-        raise Unhealthy(
-            "no node returned membership details; the nodes may be running an older version"
-        )
     silent = f"{join_words(nodes)} did not respond within {duration_text(longest)}"
     raise Unhealthy(connection.explained(next(iter(nodes), ""), silent))
 
@@ -138,8 +134,8 @@ def await_discovery(
 
 def is_key_rejected(name: str, view: reports.Members) -> bool:
     """Whether a node's own view says that the ring rejects its access key."""
-    # The text is that of `handshake_monitor`, also on nodes of earlier releases.
-    return f"the key of {name}" in (view.get("closed") or "")
+    # The text is that of `handshake_monitor`.
+    return f"the key of {name}" in view["closed"]
 
 
 def await_lockouts(connection: AdminConnection, contact: ContactNode) -> ContactNode:
@@ -207,10 +203,6 @@ def check_change(
         send_change(connection, contact, reports.DRY_RUN, {**body, "of": str(verb)})
     except AccessDenied:
         return False
-    except Refused as refusal:
-        if f"'{reports.DRY_RUN}'" not in str(refusal):
-            raise
-        return False
     return True
 
 
@@ -225,12 +217,12 @@ def check_member(members: Collection[str], name: str) -> None:
 def check_site(sites: Collection[str], name: str) -> None:
     """Raise Refused unless `name` is one of the ring's sites."""
     if name not in sites:
-        listed = f"sites: {join_words(sites)}" if sites else "sites need 0.5.0 on every member"
+        listed = f"sites: {join_words(sites)}" if sites else "the ring has reported no sites yet"
         raise Refused(f"there is no site {name!r}; {listed}", code="not_found")
 
 
 def site_names(connection: AdminConnection, contact: ContactNode) -> list[str]:
-    """Return the ring's sites. Raises Refused if a member does not support them."""
+    """Return the ring's sites. Raises Refused if the contact reports none."""
 
     def fetch() -> list[str]:
         rings = connection.transport.ring({contact.name: contact.address}, connection.query_timeout)
@@ -241,8 +233,8 @@ def site_names(connection: AdminConnection, contact: ContactNode) -> list[str]:
     if names := wait_until(fetch, SITE_SUPPORT_S, DISCOVERY_POLL_S):
         return names
     raise Refused(
-        "sites and changes of the replication factor or scatter width need 0.5.0 or later on "
-        "every member",
+        f"{contact.name} runs 0.10.0, which supports sites and changes of the replication factor "
+        "or scatter width only once it has met every member: start them all, or upgrade it",
         then=suggest.command("version"),
         code="old_version",
     )
@@ -308,7 +300,7 @@ def stage_change(
 ) -> reports.StageResult:
     """Stage one change. With `if_needed`, one that has already been committed is skipped."""
     if change.get("site") or change.get("verb") in ("replicas", "scatter-width"):
-        site_names(connection, contact)  # an older node would ignore the site of a join
+        site_names(connection, contact)  # a node that reports none would refuse the change
     body = {**change, "if_needed": True} if if_needed else change
     return send_change(connection, contact, reports.STAGE, body)
 
@@ -334,7 +326,7 @@ def clear_staged(
 ) -> list[reports.StagedChange]:
     """Discard what is staged for a node or site, or everything, and return those that remain."""
     reply = send_change(connection, contact, reports.CLEAR, {"node": node} if node else {})
-    return reply.get("staged", [])
+    return reply["staged"]
 
 
 def fetch_plan(
@@ -356,13 +348,11 @@ def fetch_plan(
 def fetch_task_plan(
     connection: AdminConnection, contact: ContactNode, verb: str, task: str
 ) -> reports.Plan | None:
-    """Plan to abort or resume a task. None if that is refused, or the contact is too old."""
+    """Plan to abort or resume a task. None if that is refused."""
     try:
         plan = send_change(connection, contact, reports.DRY_RUN, {"task": task, "of": verb})
     except AccessDenied, Refused, Unfinished:
         return None  # the change itself reports the error
-    if not plan:
-        return None
     add_space(connection, contact.members, plan)
     return plan
 
@@ -374,7 +364,7 @@ def can_abort(plan: reports.Plan) -> bool:
 
 def abandoned_nodes(plan: reports.Plan) -> list[str]:
     """Return the nodes whose data a plan may lose. The operator must consent if there are any."""
-    if not plan.get("loss"):
+    if not plan["loss"]:
         return []
     forced = [change["node"] for change in plan["staged"] if change.get("force")]
     return forced or [change["node"] for change in plan["staged"]]
@@ -384,8 +374,8 @@ def check_plan(connection: AdminConnection, plan: reports.Plan) -> None:
     """Report the risks of too little disk space, and of leaving fewer nodes than replicas."""
     check_space(connection, plan, can_abort(plan))
     leaving = [change["node"] for change in plan["staged"] if change["verb"] == "leave"]
-    shrinking = {x.get("site") for x in plan["nodes"] if x["node"] in leaving}
-    for site in plan.get("sites", ()):
+    shrinking = {x["site"] for x in plan["nodes"] if x["node"] in leaving}
+    for site in plan["sites"]:
         if site["site"] in shrinking and site["nodes"] < site["n_after"]:
             where = f" in the site {site['site']}" if len(plan["sites"]) > 1 else ""
             effect = f"each key will have only {site['nodes']} of {site['n_after']} replicas{where}"

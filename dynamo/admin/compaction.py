@@ -22,10 +22,8 @@ def compact_node(
     def request(query: reports.Query[reports.Compaction]) -> reports.Compaction:
         for _ in range(ATTEMPTS):
             replies = connection.transport.status({name: address}, query, connection.query_timeout)
-            if replies.get(name):
+            if name in replies:
                 return replies[name]
-            if replies:
-                raise DynamoError("the node runs a version before 0.4.0")
         raise DynamoError(connection.explained(name, "the node is not responding"))
 
     first = state = request(reports.COMPACT)

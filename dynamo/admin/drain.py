@@ -59,7 +59,7 @@ def await_hint_delivery(
             return None
         hints, peers = status["hints"], status["peers"]
         can_deliver = any(count and peers.get(target) != "down" for target, count in hints.items())
-        if not can_deliver and not status.get("hints_uncounted"):
+        if not can_deliver and not status["hints_uncounted"]:
             return status
         pending = sum(hints.values())
         total = max(total, pending)

@@ -19,7 +19,7 @@ class AdminError(DynamoError):
     - `not_ready`: the same call will succeed later.
     - `nothing_staged`: there is nothing to plan or commit.
     - `old_version`: a node must be upgraded.
-    - `refused`: the node sent no code. Older releases never do, and ignore `if_needed`.
+    - `refused`: the node rejected the request without a code.
     - `staging_conflict`: another staged change must be cleared or committed first.
     - `stale_plan`: the ring has changed since the plan was made.
     - `task_ended`, `timeout`, `unhealthy`: the codes of TaskEnded, Unfinished and Unhealthy.

@@ -18,13 +18,9 @@ from dynamo.core.base import reports
 
 def inspect(connection: AdminConnection, survey: Survey, full: bytes) -> KeyView:
     """Fetch and merge every responding node's version of a full key."""
-    replies = query_responding(connection, survey, reports.KEY.about(full.hex()))
-    # Releases before 0.4.0 reply to a grouped key with an error.
-    details = {name: reply for name, reply in replies.items() if "owners" in reply}
+    details = query_responding(connection, survey, reports.KEY.about(full.hex()))
     if not details:
-        raise Unhealthy(
-            "no node returned details for this key; the nodes may be running an older version"
-        )
+        raise Unhealthy("no node returned details for this key")
     peers = {name: reply["peers"] for name, reply in survey.replies.items()}
     now_ms, has_changed = int(time.time() * 1000), survey.ring.version > 1
     view = key_view.view_of(details, survey.states(), peers, now_ms, has_changed)

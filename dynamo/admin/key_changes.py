@@ -1,7 +1,7 @@
 """Checks whom a change of access keys would lock out, or admit again.
 
 Nodes report the key that they use, and those with which clients have connected. A node that does
-not respond, or runs an earlier release, is left out.
+not respond is left out.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ class _KeyUsage:
         states = query_responding(connection, self.survey, reports.SECRET)
         if not states:
             raise Unhealthy("no node reported which access keys are in use", hint="Try again")
-        self.by_member = {name: state["public"] for name, state in states.items() if state}
-        self.by_clients = {x for state in states.values() for x in state.get("client_keys", ())}
+        self.by_member = {name: state["public"] for name, state in states.items()}
+        self.by_clients = {x for state in states.values() for x in state["client_keys"]}
 
     def members_using(self, publics: list[str]) -> list[str]:
         return [name for name, public in self.by_member.items() if public in publics]

@@ -187,7 +187,7 @@ def view_of(
         coordinators,
         _tombstone(replies),
         _equal_ms(replies, owners),
-        first.get("bucket"),
+        first["bucket"],
         now_ms,
     )
 
@@ -196,9 +196,7 @@ def _equal_ms(replies: KeyReplies, owners: list[str]) -> int | None:
     """The longest time since any pair of replicas was found in sync; None if unknown."""
     oldest = None
     for pair in combinations(owners, 2):
-        ages_ms = [
-            replies[x].get("equal_ms", {}).get(y) for x, y in permutations(pair) if x in replies
-        ]
+        ages_ms = [replies[x]["equal_ms"].get(y) for x, y in permutations(pair) if x in replies]
         known = [ms for ms in ages_ms if ms is not None]
         if not known:
             return None
@@ -208,7 +206,7 @@ def _equal_ms(replies: KeyReplies, owners: list[str]) -> int | None:
 
 def _tombstone(replies: KeyReplies) -> Tombstone | None:
     """Return the tombstone, preferring the report of the node that purges the partition."""
-    tombstones = [tombstone for reply in replies.values() if (tombstone := reply.get("deleted"))]
+    tombstones = [tombstone for reply in replies.values() if (tombstone := reply["deleted"])]
     tombstones.sort(key=lambda tombstone: not tombstone["clears"])
     return Tombstone(tombstones[0]["since_wall_ms"], tombstones[0]["why"]) if tombstones else None
 
@@ -265,7 +263,7 @@ def _value(dot: Dot, value: reports.Value) -> Value:
         value["tombstone"],
         value["bytes"],
         b64decode(value["payload"]),
-        written_ms=value.get("written_ms", 0),
+        written_ms=value["written_ms"],
     )
 
 

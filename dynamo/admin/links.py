@@ -29,7 +29,7 @@ def link_summary(survey: Survey, source: str, target: str) -> LinkSummary:
     if state is None:
         return LinkSummary("unknown", "?")
     stats = probe_stats(survey, source, target)
-    if state == "down" or stats is None:  # older versions report no statistics
+    if state == "down" or stats is None:
         return LinkSummary(state, state)
     if stats.unanswered >= UNANSWERED_MIN:
         return LinkSummary("silent", "silent")

@@ -1,6 +1,6 @@
 """Current and planned membership, moving partitions, and agreement on the ring state.
 
-Queries the nodes that responded to the survey. Nodes too old to support these queries are ignored.
+Queries the nodes that responded to the survey.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from typing import Any
 from dynamo.admin.changes import is_key_rejected
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.survey import Survey
-from dynamo.admin.tasks import task_nodes
 from dynamo.client.formatting import natural_order, plural, sides_text
 from dynamo.core.base import reports
 
@@ -30,7 +29,7 @@ class Membership:
         table: reports.Table | None,
         tasks: list[reports.Task],
     ) -> None:
-        self.views = {name: view for name, view in views.items() if "members" in view}
+        self.views = views
         self.table = table
         self._goals = table["goals"] if table else []
         self._ownerships = table["registers"] if table else []
@@ -52,7 +51,7 @@ class Membership:
     def scatter(self) -> dict[str, reports.Scatter]:
         """How widely the replicas are spread, for each site that has a scatter width."""
         first = next(iter(self.views.values()), None)
-        return first.get("scatter", {}) if first else {}
+        return first["scatter"] if first else {}
 
     @property
     def unjoined(self) -> list[str]:
@@ -60,7 +59,7 @@ class Membership:
         names = [
             name
             for name, member in self.members.items()
-            if member["status"] == "out" or member.get("can_rejoin")
+            if member["status"] == "out" or member["can_rejoin"]
         ]
         return sorted(names, key=natural_order)
 
@@ -70,10 +69,9 @@ class Membership:
         Unless `exact`, this ignores the items that are always being gossiped under load.
         """
         groups: dict[str, list[str]] = {}
-        stable = not exact and all("stable_hash" in view for view in self.views.values())
         for name in sorted(self.views, key=natural_order):
             view = self.views[name]
-            groups.setdefault(view["stable_hash"] if stable else view["hash"], []).append(name)
+            groups.setdefault(view["hash"] if exact else view["stable_hash"], []).append(name)
         return sorted(groups.values(), key=lambda group: (-len(group), natural_order(group[0])))
 
     @cached_property
@@ -130,7 +128,7 @@ class Membership:
         return [
             name
             for task in self.running
-            for name, verb in task_nodes(task).items()
+            for name, verb in task["nodes"].items()
             if verb == "join" and self.pending_moves(name)[0]
         ]
 
@@ -163,7 +161,7 @@ class Membership:
     def changing_nodes(self) -> tuple[str, ...]:
         """Return the nodes that `changes` is about."""
         if self.moving:
-            return tuple({name: None for task in self.running for name in task_nodes(task)})
+            return tuple({name: None for task in self.running for name in task["nodes"]})
         if self._leaving and len(self.sides()) < 2:
             return tuple(self._leaving)
         return tuple(name for side in self.sides() for name in side)
@@ -176,7 +174,7 @@ class Membership:
         """Describe the responding members that refuse client requests, by name."""
         reasons = {}
         for name, view in self.views.items():
-            if not view.get("closed") or self.transition(name) in (*GONE, NOT_JOINED):
+            if not view["closed"] or self.transition(name) in (*GONE, NOT_JOINED):
                 continue
             own = next((x["status"] for x in view["members"] if x["node"] == name), "")
             if own == "out":  # gossip has not yet brought the commit to this node
@@ -194,8 +192,8 @@ def fetch_membership(connection: AdminConnection, survey: Survey) -> Membership:
         if nodes
         else {}
     )
-    ordered = {name: views[name] for name in nodes if "members" in views.get(name, {})}
-    first = next((name for name, view in ordered.items() if not view.get("closed")), None)
+    ordered = {name: views[name] for name in nodes if name in views}
+    first = next((name for name, view in ordered.items() if not view["closed"]), None)
     if first is None:
         return Membership(ordered, None, [])
     ordered = {first: ordered[first], **ordered}

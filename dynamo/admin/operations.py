@@ -22,7 +22,6 @@ from dynamo.admin.tasks import (
     fetch_task,
     list_tasks,
     running_task,
-    task_nodes,
     task_progress,
 )
 from dynamo.admin.transfer_space import unchecked_notes
@@ -251,13 +250,12 @@ class RingOperations:
                 size=plan["bytes"],
                 duration=plan["seconds"],
                 warnings=(*risks, *plan["violations"], *unchecked_notes(plan)),
-                data_loss=plan.get("loss", ""),
-                replicas={x["site"]: (x["n_now"], x["n_after"]) for x in plan.get("sites", ())},
-                lowered=tuple(plan.get("lowered", ())),
-                size_between_sites=plan.get("bytes_between_sites", 0),
+                data_loss=plan["loss"],
+                replicas={x["site"]: (x["n_now"], x["n_after"]) for x in plan["sites"]},
+                lowered=tuple(plan["lowered"]),
+                size_between_sites=plan["bytes_between_sites"],
                 peers={
-                    x["site"]: (x["now"]["peers"], x["after"]["peers"])
-                    for x in plan.get("scatter", ())
+                    x["site"]: (x["now"]["peers"], x["after"]["peers"]) for x in plan["scatter"]
                 },
             )
 
@@ -291,7 +289,7 @@ class RingOperations:
                     hint="Review plan.data_loss, and pass allow_data_loss=True",
                     code="needs_confirmation",
                 )
-            if current.get("lowered") and not allow_data_loss:
+            if current["lowered"] and not allow_data_loss:
                 raise Refused(
                     "the plan lowers a replication factor, so fewer failures will lose data: "
                     "nothing was committed",
@@ -433,7 +431,7 @@ def _change_task(task: reports.Task) -> ChangeTask:
         id=task["task"],
         state=task["state"],
         started=task["started_wall_ms"] / 1000,
-        nodes=task_nodes(task),
+        nodes=task["nodes"],
         partitions=task["arcs"],
         partitions_done=task["arcs_done"],
         blockers=tuple(task["waiting"]),

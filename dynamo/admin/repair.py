@@ -92,7 +92,7 @@ def serve_unsynced(connection: AdminConnection, survey: Survey) -> tuple[list[st
 
 def corrupt_keys(replies: dict[str, reports.Repair]) -> list[bytes]:
     """Return the quarantined full keys that no replica has been able to repair."""
-    keys = {bytes.fromhex(key) for report in replies.values() for key in report.get("lost", ())}
+    keys = {bytes.fromhex(key) for report in replies.values() for key in report["lost"]}
     return sorted(keys)
 
 
@@ -104,7 +104,7 @@ def permanent_losses(survey: Survey) -> dict[str, reports.Loss]:
 
 def healing_partitions(survey: Survey) -> set[int]:
     """Return the partitions with lost rows of which it is not yet known whether they come back."""
-    losses = [status["gaps"] for status in survey.replies.values() if status.get("gaps")]
+    losses = [status["gaps"] for status in survey.replies.values()]
     return {partition for loss in losses for partition in loss["healing"]["arcs"]}
 
 

@@ -147,4 +147,4 @@ def _is(names: list[str]) -> str:
 def state_hashes(transport: AdminTransport, nodes: Mapping[str, Address]) -> dict[str, str]:
     """Each responding node's hash of the ring state. The hashes are equal when the nodes agree."""
     views = transport.status(nodes, reports.MEMBERS, ROUND_S)
-    return {name: view["hash"] for name, view in views.items() if "hash" in view}
+    return {name: view["hash"] for name, view in views.items()}

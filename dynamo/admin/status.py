@@ -38,7 +38,7 @@ class NodeStatus:
     keys: int | None = None
     hints: int | None = None  # held for other nodes
     drained: bool | None = None
-    # "" if a member does not support sites. Earlier programs compare instances without it.
+    # "" if the ring has reported no sites yet.
     site: str = field(default="", compare=False)
     # The storage engine: "rocksdb", "sqlite" or "memory". None if the node did not respond.
     engine: str | None = field(default=None, compare=False)
@@ -126,7 +126,7 @@ def _node_status(survey: Survey, membership: Membership, name: str) -> NodeStatu
         uptime=reply["up_ms"] / 1000,
         keys=reply["keys"],
         hints=sum(reply["hints"].values()),
-        drained=bool(reply.get("draining")),
+        drained=reply["draining"],
         engine=survey.engine(name),
         slow=_why_slow(survey, name),
     )

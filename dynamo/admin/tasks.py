@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -27,26 +26,6 @@ SILENCE_S = 30.0
 # How long a ring can be unresponsive after a commit.
 BUSY_S = 10.0
 
-_VERBS = {"joins": "join", "leaves": "leave", "is removed": "remove", "gets": "reweight"}
-# "n6 takes over from n2, which leaves". Earlier releases have other words after "takes".
-_REPLACEMENT = re.compile(r"(?P<new>\S+) takes .*?(?P<old>\S+), which (?P<word>is \w+|\w+)")
-
-
-def task_nodes(report: reports.Task) -> dict[str, str]:
-    """Map each node that a task affects to "join", "leave", "remove" or "reweight".
-
-    Nodes before 0.5.0 describe a task only in sentences, which are parsed instead.
-    """
-    if "nodes" in report:
-        return report["nodes"]
-    words: dict[str, str] = {}
-    for sentence in report["changes"]:
-        if match := _REPLACEMENT.match(sentence):
-            words |= {match["new"]: "joins", match["old"]: match["word"]}
-        elif match := re.match(r"(\S+) (is \w+|\w+)", sentence):
-            words[match[1]] = match[2]
-    return {node: _VERBS[word] for node, word in words.items() if word in _VERBS}
-
 
 def done_text(task: reports.Task) -> str:
     """Format a task's progress, as in "26 of 38 (68 %)"."""
@@ -66,9 +45,9 @@ def list_tasks(connection: AdminConnection, contact: ContactNode) -> list[report
         nodes | {contact.name: contact.address}, reports.TASKS, connection.query_timeout
     )
     tasks = list(own["tasks"]) if (own := replies.get(contact.name)) else []
-    reported = [task for reply in replies.values() for task in reply.get("tasks", ())]
+    reported = [task for reply in replies.values() for task in reply["tasks"]]
     for task in tasks:
-        local = [x.get("waiting_here", ()) for x in reported if x["task"] == task["task"]]
+        local = [x["waiting_here"] for x in reported if x["task"] == task["task"]]
         task["waiting"] = [*map(suggest.from_node, dict.fromkeys(chain(task["waiting"], *local)))]
         task.pop("waiting_here", None)
     running = [task for task in tasks if task["state"] == RUNNING]
@@ -183,7 +162,7 @@ def running_task(connection: AdminConnection, contact: ContactNode) -> str:
 def check_done(task: reports.Task) -> None:
     """Raise TaskEnded if a task that has ended was aborted or superseded."""
     if task["state"] != "done":
-        why = next(iter(task.get("waiting", ())), "")
+        why = next(iter(task["waiting"]), "")
         raise TaskEnded(
             f"{task['task']} was {task['state']} with {done_text(task)} partitions in place",
             hint=f"{why[:1].upper()}{why[1:]}" if why else f"All tasks: {suggest.command('tasks')}",

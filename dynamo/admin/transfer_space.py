@@ -23,8 +23,6 @@ RESERVE_BYTES, RESERVE_SHARE = 1 << 30, 0.05  # as in `storage.space_policy`
 SHORTAGES_SHOWN = 12
 # Partitions differ in size, and a store keeps recent rows both in its log and in its tables.
 MARGIN = 1.25
-# Two nodes measure the free space of one file system at different moments.
-FREE_TOLERANCE = 0.02  # of its size
 
 Statuses = Mapping[str, reports.Status]
 
@@ -42,8 +40,7 @@ def add_space(
         for name, (host, _, port) in places.items()
         if plan["moves"] and members[name]["state"] != "down"
     }
-    hosts = {name: address.host for name, address in nodes.items()}
-    plan["space"] = space_needed(plan, fetch_statuses(connection, nodes), hosts)
+    plan["space"] = space_needed(plan, fetch_statuses(connection, nodes))
     plan["warnings"] = [*space_warnings(plan["space"]), *plan["warnings"]]
 
 
@@ -57,36 +54,21 @@ def fetch_statuses(connection: AdminConnection, nodes: Mapping[str, Address]) ->
     return {}
 
 
-def space_needed(
-    plan: reports.Plan, statuses: Statuses, hosts: Mapping[str, str]
-) -> list[reports.PlanSpace]:
+def space_needed(plan: reports.Plan, statuses: Statuses) -> list[reports.PlanSpace]:
     """Return the bytes that each file system receives, and its room for them."""
-    gains, size = _gains(plan), _partition_bytes(plan, statuses)
-    in_memory = {name for name, x in statuses.items() if x.get("durability") == "memory"}
+    gains = {node["node"]: node["replicas_gained"] for node in plan["nodes"]}
+    size = _partition_bytes(plan, statuses)
+    in_memory = {name for name, x in statuses.items() if x["durability"] == "memory"}
     receivers = [name for name, count in gains.items() if count * size and name not in in_memory]
-    disks = {name: disk for name, status in statuses.items() if (disk := status.get("disk"))}
+    disks = {name: disk for name, status in statuses.items() if (disk := status["disk"])}
     return [
         {
             "nodes": names,
             "bytes": round(size * sum(gains[name] for name in names)),
             "room_bytes": min((_room(statuses[x]) for x in names if x in disks), default=None),
         }
-        for names in _by_file_system(sorted(receivers, key=natural_order), disks, hosts)
+        for names in _by_file_system(sorted(receivers, key=natural_order), disks)
     ]
-
-
-def _gains(plan: reports.Plan) -> dict[str, float]:
-    """Return the number of partitions that each node receives."""
-    if all("replicas_gained" in node for node in plan["nodes"]):
-        return {node["node"]: node["replicas_gained"] for node in plan["nodes"]}
-    # An older node reports only totals. The other moves are assumed to be spread evenly.
-    net = {
-        node["node"]: max(0, node["replicas_after"] - node["replicas_now"])
-        for node in plan["nodes"]
-        if node["replicas_after"]
-    }
-    others = plan["moves"] - sum(net.values())
-    return {name: count + others / len(net) for name, count in net.items()}
 
 
 def _partition_bytes(plan: reports.Plan, statuses: Statuses) -> float:
@@ -98,32 +80,28 @@ def _partition_bytes(plan: reports.Plan, statuses: Statuses) -> float:
         disk["used"]["data_bytes"] / node["replicas_now"]
         for node in plan["nodes"]
         if node["replicas_now"] and node["node"] in statuses
-        if (disk := statuses[node["node"]].get("disk")) and disk["used"]["keys"]
+        if (disk := statuses[node["node"]]["disk"]) and disk["used"]["keys"]
     )
     return sizes[len(sizes) // 2] if sizes else plan["bytes"] / max(1, plan["moves"])
 
 
 def _room(status: reports.Status) -> int:
     """Return the bytes that a node can store before it rejects writes."""
-    disk = status.get("disk")
-    if not disk or not status.get("writable", True):
+    disk = status["disk"]
+    if not disk or not status["writable"]:
         return 0
     # `room_bytes` follows a sudden fall of the free space only after some seconds.
     reserve = min(RESERVE_BYTES, int(RESERVE_SHARE * disk["size_bytes"]))
     return max(0, min(disk["room_bytes"], disk["free_bytes"] - reserve))
 
 
-def _by_file_system(
-    names: Iterable[str], disks: Mapping[str, reports.Disk], hosts: Mapping[str, str]
-) -> list[list[str]]:
+def _by_file_system(names: Iterable[str], disks: Mapping[str, reports.Disk]) -> list[list[str]]:
     """Group the nodes that share a file system. A node whose disk is unknown is alone."""
 
     def is_shared(one: str, other: str) -> bool:
         if one not in disks or other not in disks:
             return False
-        if "file_system" in disks[one] and "file_system" in disks[other]:
-            return disks[one]["file_system"] == disks[other]["file_system"]
-        return hosts[one] == hosts[other] and _look_identical(disks[one], disks[other])
+        return disks[one]["file_system"] == disks[other]["file_system"]
 
     groups: list[list[str]] = []
     for name in names:
@@ -132,17 +110,6 @@ def _by_file_system(
         else:
             groups.append([name])
     return groups
-
-
-def _look_identical(one: reports.Disk, other: reports.Disk) -> bool:
-    """Whether two disks have the same size and free space, and each holds the other's store."""
-    tolerance = FREE_TOLERANCE * one["size_bytes"]
-    return (
-        one["size_bytes"] == other["size_bytes"]
-        and abs(one["free_bytes"] - other["free_bytes"]) <= tolerance
-        and one["used"]["other_bytes"] >= other["used"]["data_bytes"] / 2
-        and other["used"]["other_bytes"] >= one["used"]["data_bytes"] / 2
-    )
 
 
 def _needed_bytes(space: reports.PlanSpace) -> int:
@@ -222,8 +189,8 @@ def full_nodes(statuses: Statuses) -> list[str]:
     return [
         name
         for name, status in statuses.items()
-        if not status.get("directory_error")
-        if not status.get("writable", True) or (status.get("disk") and not _room(status))
+        if not status["directory_error"]
+        if not status["writable"] or (status["disk"] and not _room(status))
     ]
 
 
@@ -240,7 +207,7 @@ def transfer_shortage(
         if name not in current
     }
     for name, status in statuses.items():
-        if any(task.get("nodes", {}).get(name) == "leave" for task in running):
+        if any(task["nodes"].get(name) == "leave" for task in running):
             receivers.update(target for target, count in status["hints"].items() if count)
     if not (names := sorted(receivers.intersection(full), key=natural_order)):
         return None
@@ -255,4 +222,4 @@ def transfer_shortage(
 def _can_abort(task: reports.Task) -> bool:
     """Whether a task has a change to roll back. A removal, a rebalance and an abort do not."""
     is_of_site = any(change.startswith("the site ") for change in task["changes"])
-    return is_of_site or any(verb != "remove" for verb in task.get("nodes", {}).values())
+    return is_of_site or any(verb != "remove" for verb in task["nodes"].values())

@@ -13,7 +13,7 @@ PHASES = ("stable", "copying", "switched", "done")
 
 def transfer_rows(replies: dict[str, reports.Transfers]) -> Iterator[tuple[Any, ...]]:
     """Format each transfer that has begun. Copies are first, because they take the longest."""
-    items = [item for reply in replies.values() for item in reply.get("transfers", ())]
+    items = [item for reply in replies.values() for item in reply["transfers"]]
     items = [item for item in items if item["what"] != "propose"]
     for item in sorted(items, key=lambda item: (item["what"], item["arc"])):
         sources = ", ".join(source for source in item["from"] if source != item["to"])

@@ -457,8 +457,6 @@ class AdminTransport:
         reply = response.message
         if not (self.releases and isinstance(reply, m.StatusIs)):
             return True
-        if self._tag not in (b"", response.tag):
-            return True  # `_exchange` reports another ring
         return self.releases.record(address, response.sender, msgspec.json.decode(reply.body))
 
     def _forget_releases(self, silent: Iterable[Address]) -> None:

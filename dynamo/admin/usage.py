@@ -22,7 +22,6 @@ KeyOrder = Literal["bytes", "siblings", "conflicts"]
 
 STEP = "Reading partitions"
 ATTEMPTS = 2  # consecutive unanswered queries after which a node is skipped
-TOO_OLD = "runs a version before 0.4.0"
 SILENT = "did not respond"
 
 
@@ -48,12 +47,12 @@ def top_keys(
 ) -> list[reports.KeyUsage]:
     """Return the largest keys, or those with most siblings, that a full-key prefix selects.
 
-    "conflicts" omits siblings that read as one value, unless their node is older than 0.7.0.
+    "conflicts" omits siblings that read as one value.
     """
     top: list[reports.KeyUsage] = []
     field: Literal["bytes", "siblings"] = "bytes" if by == "bytes" else "siblings"
     for page in _pages(connection, reports.TOP.about(match.hex()), progress):
-        top += [key for key in page["keys"] if by != "conflicts" or key.get("conflict", True)]
+        top += [key for key in page["keys"] if by != "conflicts" or key["conflict"]]
         top = nlargest(limit, top, key=lambda key: (key[field], key["key"]))
     return [key for key in top if by == "bytes" or key["siblings"] > 1]
 
@@ -64,12 +63,12 @@ def hot_keys(
     """Return requests per second by full key, highest first, and why any node is left out."""
     nodes = connection.nodes()
     replies = connection.query(reports.HOT.about(match.hex()), nodes)
-    missing = {n: TOO_OLD if n in replies else SILENT for n in nodes if not replies.get(n)}
+    missing = {name: SILENT for name in nodes if name not in replies}
     if len(missing) == len(nodes):
         raise Unhealthy(f"no node reported its hottest keys: {reasons(missing)}")
     rates: dict[bytes, float] = defaultdict(float)
     for reply in replies.values():
-        for key, rate in reply.get("rates", {}).items():
+        for key, rate in reply["rates"].items():
             rates[bytes.fromhex(key)] += rate
     return dict(sorted(rates.items(), key=lambda item: -item[1])), missing
 
@@ -117,8 +116,6 @@ def _pages[Page: reports.PartitionPage](
             if page is None:
                 if failures[name] >= ATTEMPTS:
                     skipped[name] = SILENT
-            elif not page.get("cursors") and not page.get("unsynced"):
-                skipped[name] = TOO_OLD
             else:
                 unsynced.update((name, partition) for partition in page["unsynced"])
                 cursors |= {int(partition): cursor for partition, cursor in page["cursors"].items()}

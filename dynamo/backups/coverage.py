@@ -88,13 +88,13 @@ def find_gaps(notes: Sequence[reports.BackupNote], states: States) -> list[str]:
     """Explain why the parts may lack acknowledged writes. `notes` is empty for data directories."""
     runs: dict[str, list[reports.BackupNote]] = {}
     for note in notes:
-        # Earlier releases advise completing a backup with --node, unless it is fetched.
+        # A part without "run" or "files" may have been added with --node, to complete a backup.
         if "run" in note or "files" in note:
             runs.setdefault(note.get("run", ""), []).append(note)
     if len(runs) > 1:
         listed = "; ".join(map(_describe_run, runs.values()))
         return [f"the backup mixes parts of {len(runs)} runs ({listed})"]
-    # A fetch discards such a part, unless an earlier release's command has resumed one.
+    # A fetch discards such a part, but a stored backup of an earlier release may have one.
     if late := [x["node"] for x in notes if x.get("prepared") is False and "files" not in x]:
         return [f"{join_words(late)} restarted or stalled during the run, so keys may be missing"]
     return [] if is_prepared_run(notes) and len(notes) == len(states) else _partition_gaps(states)

@@ -49,7 +49,6 @@ from dynamo.server.backups.manifest import (
     BackupError,
     is_one_run,
     read_manifest,
-    snapshot_ms,
 )
 from dynamo.server.backups.space import NoSpace, describe_disk, disk_id
 from dynamo.storage import StoreError
@@ -207,12 +206,6 @@ class RunFetch:
         else:
             return
         for name, held in run.notes.items():
-            if "lost_ms" not in held:  # 0.6.0 does not describe its run or its losses
-                losses = self._survey.replies[name].get("gaps")
-                held["lost_ms"] = snapshot_ms(held) if losses and losses["gone"]["arcs"] else 0
-                held["members"] = [*self._survey.ring.nodes]
-                if run.id:
-                    held["run"] = run.id
             self._held[name] = self._snapshots[name] = held
         try:
             for name, held in self._held.items():
@@ -308,7 +301,7 @@ class RunFetch:
     def _bytes_to_keep_free(self) -> int:
         """The space that a node may need on the destination's disk, even one that is down."""
         directory = self._directory.resolve()
-        disks, own = [x["disk"] for x in self._held.values() if "disk" in x], disk_id(directory)
+        disks, own = [x["disk"] for x in self._held.values()], disk_id(directory)
         if shared := [disk["keep_bytes"] for disk in disks if disk["id"] == own]:
             return max(shared)
         is_own_volume = os.path.ismount(directory.parent) and directory.parent != Path("/")

@@ -179,10 +179,10 @@ def find_loss(old: StoredBackup, new: StoredBackup) -> str:
 def ring_still_has(old: StoredBackup, current: Mapping[str, reports.BackupNote]) -> bool:
     """Whether snapshots that are not fetched yet show that the ring has kept a backup's data.
 
-    Nodes before 0.8.0 cannot show that. Raises CannotCheck.
+    Raises CannotCheck.
     """
     continued = [
-        old.states[name].incarnations[0].hex() in current[name].get("incarnations", ())
+        old.states[name].incarnations[0].hex() in current[name]["incarnations"]
         and note.get("restored_ms") == current[name].get("restored_ms")
         for name, note in old.parts.items()
         if name in current and name in old.states

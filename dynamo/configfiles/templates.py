@@ -158,7 +158,7 @@ def _head(node: NodeFile, what: str, cluster: str, zone: str = "") -> str:
 
 
 def _first_site_line(site: str) -> str:
-    """The default is omitted, because releases before 0.5.0 reject the setting."""
+    """Return the setting, unless it has its default value."""
     if site == DEFAULT_SITE:
         return ""
     return f'first_site = "{site}"  # where the ring was created; the same on nodes of every site\n'

@@ -40,7 +40,7 @@ class Buckets:
         properties = {
             bytes.fromhex(bucket["bucket"]): describe_properties(bucket)
             for reply in replies.values()
-            for bucket in reply.get("buckets", ())
+            for bucket in reply["buckets"]
         }
         counting, counted = self._counting.locked(), self._usage
         usage = dict.fromkeys(properties, reports.BucketUsage(keys=0, bytes=0)) | (counted or {})

@@ -34,7 +34,7 @@ class _Backlog:
         self, inputs: CheckInput, running: Sequence[reports.Task], row_bytes: float
     ) -> None:
         survey = inputs.survey
-        transfers = [x for reply in inputs.transfers.values() for x in reply.get("transfers", ())]
+        transfers = [x for reply in inputs.transfers.values() for x in reply["transfers"]]
         partial_rows = sum(x["rows"] for x in transfers if x["what"] == "copy")
         stored_rows = sum(reply["keys"] for reply in survey.replies.values()) - partial_rows
         stored = sum(name in survey.replies for owners in survey.ring.owners for name in owners)
@@ -43,10 +43,10 @@ class _Backlog:
         gains = {name: inputs.membership.pending_moves(name)[0] for name in survey.ring.nodes}
         self.replicas = sum(gains.values())
         self.bytes = max(0.0, self.replicas * self.replica_bytes - self.partial_bytes)
-        limit = sum(x.get("limit_bytes_per_s", 0) for n, x in inputs.transfers.items() if gains[n])
+        limit = sum(x["limit_bytes_per_s"] for n, x in inputs.transfers.items() if gains[n])
         self.least_s = self.bytes / limit if limit else 0.0
         self.partitions = max(1, sum(map(_unfinished, running)))
-        self.blockers = [x["why"] for x in transfers if x.get("stalled") and x["why"]]
+        self.blockers = [x["why"] for x in transfers if x["stalled"] and x["why"]]
         # Under a low rate limit, a healthy copy can pause for a long time.
         self.is_copying = any(x["what"] == "copy" for x in transfers) and not self.blockers
 
@@ -172,7 +172,7 @@ class ChangeTracker:
         """Return the bytes that all nodes have copied since the previous poll."""
         increase = rows = size = 0
         for name, reply in inputs.survey.replies.items():
-            stats = reply.get("stats", {})
+            stats = reply["stats"]
             before, after = self._counters.get(name, 0), stats.get("copied_bytes", 0)
             increase += after - before if after >= before else after  # a restart resets it
             self._counters[name] = after

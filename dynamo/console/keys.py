@@ -54,8 +54,8 @@ def _full_key(survey: Survey, bucket: str, group: str, key: str | None) -> bytes
                 full += sort_keys.encode(parse_sort_key(key))
     except ValueError as error:
         raise KeyInvalid(str(error), key=key) from error
-    limit = max(x.get("settings", {}).get("key_bytes_max", 0) for x in survey.replies.values())
-    if 0 < limit < groups.key_bytes(full):
+    limit = max(x["settings"]["key_bytes_max"] for x in survey.replies.values())
+    if limit < groups.key_bytes(full):
         raise KeyInvalid(f"the key is longer than {limit:,} bytes", key=key)
     return full
 

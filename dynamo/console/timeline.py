@@ -16,7 +16,7 @@ from dynamo.admin.changes import describe_change
 from dynamo.admin.health.checks import CHECKS
 from dynamo.admin.health.findings import CHANGING, CRITICAL, DEGRADED, HEALTHY, CheckInput
 from dynamo.admin.survey import Survey
-from dynamo.admin.tasks import RUNNING, task_nodes
+from dynamo.admin.tasks import RUNNING
 from dynamo.client.formatting import join_words, plural
 from dynamo.console.changes import task_title
 from dynamo.console.snapshot import Problem
@@ -161,7 +161,7 @@ class Timeline:
             kind, verb = ("info", "in progress") if is_first else TASK_EVENTS[state]
             first = self._first.pop(("task", name), None)
             text = f"Change {verb}: {task_title(task)}"
-            event = self._add(kind, text, task_nodes(task), first.group if first else 0, True)
+            event = self._add(kind, text, task["nodes"], first.group if first else 0, True)
             if state == RUNNING:
                 self._first["task", name] = event
         for name in before.keys() - self._task_states.keys():

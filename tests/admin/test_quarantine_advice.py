@@ -81,6 +81,7 @@ def unexamined(capsys: Out, *options: str) -> dict[str, str]:
 # --- advice ---------------------------------------------------------------------------------------
 
 HOLDS = {"set_aside": 2}
+LOST = {"gone": {"keys": 1, "counted": True, "arcs": [3]}, "healing": {"arcs": []}}
 RETURNED = {"keys": 2, "address": "127.0.0.1:7004", "outdated": 0, "state": "compared"}
 
 
@@ -89,11 +90,7 @@ RETURNED = {"keys": 2, "address": "127.0.0.1:7004", "outdated": 0, "state": "com
     [
         ({"n1": HOLDS}, ["--purge", "--restore"]),
         ({"n1": HOLDS, "n2": HOLDS}, ["--purge", "--restore"]),
-        ({"n1": HOLDS, "n2": HOLDS, "n3": HOLDS}, ["--restore", "--purge"]),
-        (
-            {"n1": HOLDS, "n2": {"began_empty": True}, "n3": {"stats": {"rows_set_aside": 5}}},
-            ["--restore", "--purge"],
-        ),
+        ({"n1": HOLDS, "n2": {"gaps": LOST}}, ["--restore", "--purge"]),
         ({"n1": HOLDS | {"ready": False}}, []),
         ({"n1": HOLDS, "n2": {"unsynced": [3]}}, []),
         (
@@ -102,7 +99,7 @@ RETURNED = {"keys": 2, "address": "127.0.0.1:7004", "outdated": 0, "state": "com
         ),
     ],
     ids=[
-        *("one outdated disk", "one current disk", "all outdated", "empty or already resolved"),
+        *("one outdated disk", "one current disk", "lost keys"),
         *("holder syncing", "replica syncing", "removed node"),
     ],
 )
@@ -112,15 +109,6 @@ def test_advice_leads_with_the_choice_that_fits_the_reason(
     for name, status in statuses.items():
         ring.extra_status[name] |= status
     assert advised_options(capsys) == options
-
-
-def test_replica_that_is_down_does_not_count_as_current(
-    ring: QuarantineFakeRing, capsys: Out
-) -> None:
-    ring.extra_status["n1"] |= HOLDS
-    ring.extra_status["n2"] |= HOLDS
-    ring.nodes["n3"].state = "down"
-    assert advised_options(capsys) == ["--restore", "--purge"]
 
 
 @pytest.mark.parametrize("count", [HOLDS, {"stats": {"rows_set_aside": 2}}], ids=["known", "late"])

@@ -16,6 +16,7 @@ from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey
 from dynamo.core.base.messages import SERVING, Site
 from dynamo.net.addresses import Address
+from tests.support.fakes.status_replies import node_status
 
 NAMES = ("n1", "n2", "n3")
 
@@ -41,7 +42,7 @@ def test_r_and_w_are_capped_at_the_replication_factor(n: int, levels: tuple[int,
 
 @pytest.mark.parametrize("state", ["awaits_ring", "departed"])
 def test_node_that_serves_nothing_is_safe_to_stop(state: str) -> None:
-    replies: dict[str, Any] = {name: {"peers": {}} for name in NAMES}
+    replies: dict[str, Any] = {name: node_status(name) for name in NAMES}
     with pytest.raises(Refused):
         check_safe_to_stop(survey_of(replies, w=3), "n3")
     replies["n3"][state] = True
@@ -50,7 +51,7 @@ def test_node_that_serves_nothing_is_safe_to_stop(state: str) -> None:
 
 def test_health_reports_a_removal_that_only_the_removed_node_has_heard_of() -> None:
     """The member that listed the statuses has not received the commit yet."""
-    replies: dict[str, Any] = {name: {"peers": {}} for name in NAMES}
+    replies: dict[str, Any] = {name: node_status(name) for name in NAMES}
     replies["n3"]["departed"] = True
     (finding,) = site_availability(CheckInput(survey_of(replies, r=3), Membership({}, {}, [])))
     assert finding.level == CRITICAL

@@ -174,14 +174,7 @@ def test_a_bound_is_rounded_up(ms: int, text: str) -> None:
     assert bound_text(ms) == text
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
-def test_a_locked_out_node_is_told_which_release_it_needs(release: str) -> None:
-    fake = without(SiteFakeRing(), "n2")
-    fake.more = {"locked_out": ["n2"], "release_needed": release}
-    assert f"{release} or later" in admin_of(fake).health().findings[0].message
-
-
-def test_site_options_are_refused_on_a_ring_with_an_older_member(monkeypatch) -> None:
+def test_site_options_are_refused_while_a_node_reports_no_sites(monkeypatch) -> None:
     monkeypatch.setattr(changes, "SITE_SUPPORT_S", 0)
     fake = AdminFakeRing({"n1": "", "n2": "", "n3": "", "n4": ""}, outside=["n4"])
     admin = admin_of(fake)
@@ -190,7 +183,7 @@ def test_site_options_are_refused_on_a_ring_with_an_older_member(monkeypatch) ->
         lambda: admin.replicas(5),
         lambda: admin.remove_site("us", force=True),
     ):
-        with pytest.raises(Refused, match=r"0\.5\.0"):
+        with pytest.raises(Refused, match="met every member"):
             stage()
     assert fake.done == []
 

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
@@ -24,6 +25,7 @@ from dynamo.admin.transfer_space import (
 )
 from dynamo.cli.common import exits
 from dynamo.storage import space_policy
+from tests.support.fakes.status_replies import node_status
 from tests.support.hosts.small_disks import small_disk
 from tests.support.rings.processes.operator_ring import run, succeed
 from tests.support.rings.processes.secure import SecureProcessRing
@@ -32,15 +34,14 @@ from tests.support.rings.processes.secure import ring as ring
 pytestmark = pytest.mark.thorough
 
 MIB = 1 << 20
-HOSTS = dict.fromkeys(("n1", "n2", "n3"), "10.0.0.1")
 
 
 def status(data_mib=30, room_mib=500, other_mib=0, **fields):
     """The status of a node on a disk of 1000 MiB, whose reserve is 50 MiB."""
     used = {"data_bytes": data_mib * MIB, "other_bytes": other_mib * MIB, "keys": data_mib}
     disk = {"size_bytes": 1000 * MIB, "free_bytes": (room_mib + 50) * MIB, "used": used}
-    disk |= {"room_bytes": room_mib * MIB} | fields
-    return {"writable": True, "durability": "fsync", "disk": disk, "hints": {}}
+    disk |= {"room_bytes": room_mib * MIB, "file_system": uuid4().hex} | fields
+    return node_status(disk=disk)
 
 
 def plan_of(**replicas):
@@ -55,8 +56,8 @@ def leave():
     return plan_of(n1=(30, 40, 10), n2=(30, 40, 10), n3=(30, 0, 0))
 
 
-def needed(plan, hosts=HOSTS, **statuses):
-    spaces = space_needed(plan, statuses, hosts)
+def needed(plan, **statuses):
+    spaces = space_needed(plan, statuses)
     rooms = [x["room_bytes"] and x["room_bytes"] // MIB for x in spaces]
     return [(x["nodes"], x["bytes"] // MIB, room) for x, room in zip(spaces, rooms, strict=True)]
 
@@ -71,26 +72,15 @@ def test_a_joining_node_gets_the_partition_size_of_the_members() -> None:
     assert needed(plan, n1=status(), n2=status(), n3=status(0, 8)) == [(["n3"], 20, 8)]
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_partitions_that_a_node_releases_make_no_room(is_old) -> None:
+def test_partitions_that_a_node_releases_make_no_room() -> None:
     plan = plan_of(n1=(30, 30, 12), n2=(30, 30, 12))
-    for node in plan["nodes"] if is_old else ():
-        del node["replicas_gained"]
     assert needed(plan, n1=status(), n2=status()) == [(["n1"], 12, 500), (["n2"], 12, 500)]
 
 
 def test_nodes_with_one_file_system_are_counted_together() -> None:
     n1, n2, other = (status(other_mib=60, file_system=name) for name in "aab")
-    hosts = {"n1": "container1", "n2": "container2"}
-    assert needed(leave(), hosts, n1=n1, n2=n2) == [(["n1", "n2"], 20, 500)]
+    assert needed(leave(), n1=n1, n2=n2) == [(["n1", "n2"], 20, 500)]
     assert len(needed(leave(), n1=n1, n2=other)) == 2
-
-
-def test_old_nodes_share_a_file_system_if_host_and_usage_match() -> None:
-    shared = status(other_mib=60)
-    assert len(needed(leave(), n1=shared, n2=shared)) == 1
-    assert len(needed(leave(), {"n1": "a", "n2": "b"}, n1=shared, n2=shared)) == 2
-    assert len(needed(leave(), n1=status(), n2=status())) == 2
 
 
 def test_the_reserve_is_not_room_even_if_the_disk_has_just_shrunk() -> None:
@@ -102,7 +92,7 @@ def test_the_reserve_is_not_room_even_if_the_disk_has_just_shrunk() -> None:
 
 
 def test_an_unknown_disk_is_a_note_but_no_risk(caplog) -> None:
-    spaces = space_needed(leave(), {"n2": {"durability": "memory", "disk": None}}, HOSTS)
+    spaces = space_needed(leave(), {"n2": {"durability": "memory", "disk": None}})
     assert spaces == [{"nodes": ["n1"], "bytes": 20 * MIB, "room_bytes": None}]
     assert (space_warnings(spaces), len(unchecked_notes({"space": spaces}))) == ([], 1)
     check_space(AdminConnection(None, None), {"space": spaces}, True)

@@ -10,6 +10,7 @@ from dynamo.admin.health.findings import CheckInput
 from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey
 from dynamo.net.addresses import Address
+from tests.support.fakes.status_replies import node_status
 
 NAMES = ("n1", "n2", "n3")
 
@@ -23,26 +24,24 @@ def healthy_replies() -> dict[str, dict[str, dict[str, Any]]]:
         "process_open_fds": 100,
     }
     families = [[name, "gauge", "", [[{}, value]]] for name, value in figures.items()]
+    member = {"status": "in", "state": "up", "peer": "", "can_rejoin": False}
     return {
         "status": {
-            name: {
-                "version": "1.0",
-                "peers": {other: "up" for other in NAMES if other != name},
-                "silent_ms": {},
-                "door": "keys",
-                "ready": True,
-                "hints": {},
-                "durability": "fsync",
-                "settings": {"n": 3, "r": 2, "value_bytes_max": 4096},
-                "deleted": {"keys": 0, "since_wall_ms": 0, "kept_by": {}},
-            }
+            name: node_status(
+                name,
+                version="1.0",
+                peers={other: "up" for other in NAMES if other != name},
+                settings={"n": 3, "r": 2, "value_bytes_max": 4096, "timeout_ms_max": 0},
+            )
             for name in NAMES
         },
         "members": {
             name: {
                 "hash": "1",
+                "stable_hash": "1",
+                "scatter": {},
                 "closed": "",
-                "members": [{"node": n, "zone": f"z{n}", "status": "in"} for n in NAMES],
+                "members": [{"node": n, "zone": f"z{n}", **member} for n in NAMES],
             }
             for name in NAMES
         },
@@ -52,6 +51,7 @@ def healthy_replies() -> dict[str, dict[str, dict[str, Any]]]:
                 "paused": False,
                 "pairs": [[4, other, 9_000, 0, 0] for other in NAMES if other != name],
                 "lost": [],
+                "missed": {},
             }
             for name in NAMES
         },
@@ -65,6 +65,8 @@ def healthy_replies() -> dict[str, dict[str, dict[str, Any]]]:
 def check_input(replies: dict[str, dict[str, dict[str, Any]]], n: int = 3) -> CheckInput:
     nodes = {name: Address("127.0.0.1", at) for at, name in enumerate(NAMES, 1)}
     ring = Topology("shop", 1, n, 8, 0, 0, nodes, [NAMES] * 8)
+    for status in replies["status"].values():
+        status["ring"]["copies"] = n
     clocks = {name: clock["s"] for name, clock in replies["clocks"].items()}
     return CheckInput(
         survey=Survey(ring, replies["status"], {}, clocks, 0.1),

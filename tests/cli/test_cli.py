@@ -21,7 +21,7 @@ import click
 import pytest
 
 from dynamo.admin import key_view
-from dynamo.admin.buckets import describe_properties
+from dynamo.admin.buckets import default_properties, describe_properties
 from dynamo.admin.connection import Topology
 from dynamo.admin.errors import Refused, Unfinished, Unhealthy
 from dynamo.admin.explain import next_step, notes
@@ -57,6 +57,7 @@ from dynamo.server.config import ConfigError
 from dynamo.sim.runs.profiles import PROFILES
 from tests.support.commands import run_text
 from tests.support.fakes.stalls import ignore_stalls
+from tests.support.fakes.status_replies import node_status
 
 NOBODY = "dynamo://127.0.0.1:9"
 # The commands that do not connect to a ring.
@@ -622,7 +623,9 @@ def test_progress_prints_lines_to_a_pipe_unless_silent(
 def test_the_progress_of_a_task_follows_its_total(capsys, monkeypatch):
     def await_task(connection, name, timeout, show_report):
         for done, total in (5, 992), (1_000, 1_024):
-            show_report({"task": name, "state": "running", "arcs_done": done, "arcs": total})
+            show_report(
+                {"task": name, "state": "running", "arcs_done": done, "arcs": total, "waiting": []}
+            )
 
     monkeypatch.setattr("dynamo.cli.common.progress.LINE_EVERY_S", 0.0)
     monkeypatch.setattr(tasks, "await_task", await_task)
@@ -655,6 +658,7 @@ A, B, C = "aa" * 12, "bb" * 12, "cc" * 12
 
 def value(n: int, put: str, **more: Any) -> dict[str, Any]:
     fields = {"n": n, "put_id": put, "stamp_ms": NOW_MS - 1000 + n, "expires_ms": 0}
+    fields |= {"written_ms": 0}
     fields |= {"tombstone": False, "bytes": 2, "payload": b64encode(b"\x01\x01").decode()}
     return fields | more
 
@@ -670,6 +674,7 @@ def obj(*entries: dict[str, Any]) -> dict[str, Any]:
 def key_reply(name: str, row: Any = None, hint: Any = None, **more: Any) -> dict[str, Any]:
     fields = {"node": name, "arc": 3, "ver": 1, "phase": 0, "owners": ["n1", "n2", "n3"]}
     fields |= {"fallbacks": ["n4", "n5"], "owner": name in fields["owners"], "synced": True}
+    fields |= {"deleted": None, "bucket": default_properties(b"default"), "equal_ms": {}}
     return fields | {"corrupt": False, "row": row, "hint": hint} | more
 
 
@@ -875,12 +880,9 @@ def survey_of(down: Collection[str] = (), **more: dict[str, Any]) -> Survey:
         "c", 1, 3, 64, 0, 0, nodes, [table.owners(partition) for partition in range(64)]
     )
     answers = {
-        name: {
-            "peers": {o: "down" if o in down else "up" for o in names if o != name},
-            "hints": {},
-            "ready": True,
-            "corrupt": 0,
-        }
+        name: node_status(
+            name, peers={o: "down" if o in down else "up" for o in names if o != name}
+        )
         | more.get(name, {})
         for name in names
         if name not in down

@@ -432,9 +432,9 @@ def test_finished_leave_suggests_stopping_the_node(ring: AdminFakeRing, capsys: 
     text = command_text(capsys, "cluster", "commit", "--yes", "--wait")
     assert "Next: stop n2 with the service manager" in text
     assert "n2 holds no data" in text
-    both = ["n5 takes the places of n3, which leaves", "n2 leaves"]
+    both = {"n5": "join", "n3": "leave", "n2": "leave"}
     with Shell(False, "dynamo://127.0.0.1:7001", None) as shell:
-        assert "n3 and n2 hold no data" in _next_command(shell, {"changes": both})
+        assert "n3 and n2 hold no data" in _next_command(shell, {"nodes": both})
 
 
 def test_tasks_wait_reports_the_blocker_and_times_out(moving: AdminFakeRing, capsys: Out) -> None:
@@ -603,6 +603,7 @@ def test_transfers_lists_active_copies_and_explains_waits(
     moving: AdminFakeRing, capsys: Out
 ) -> None:
     copy = {"what": "copy", "arc": 3, "from": ["n1", "n3"], "to": "n5", "phase": 1}
+    copy["stalled"] = False
     wait = copy | {"what": "propose", "arc": 1, "phase": 0, "rows": 0, "bytes": 0}
     copy |= {"rows": 1204, "bytes": 96_000, "since_ms": 4200, "why": "", "retry_ms": 0}
     wait |= {"since_ms": 31_000, "why": "n4 is down", "retry_ms": 2500}
@@ -664,6 +665,7 @@ def test_ring_map_has_a_symbol_per_partition_and_marks_moves(
 def test_plan_gives_no_duration_if_copying_is_not_what_takes_time() -> None:
     plan: Any = {"moves": 768, "arcs": 1024, "partitions": 1024, "bytes": 3 << 20}
     plan["nodes"] = [{"replicas_after": 3072}]
+    plan["limit_bytes_per_s"] = 5 << 20
     assert "copying" not in _moves(plan | {"seconds": 0.1})
     assert "5.0 s of copying" in _moves(plan | {"seconds": 5.0})
 

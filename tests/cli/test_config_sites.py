@@ -54,7 +54,7 @@ def test_joining_nodes_inherit_the_ports_metrics_and_engine(capsys: Out) -> None
     assert len({node.metrics for node in [*nodes, load(first, {}, make=False)]}) == 4
 
 
-def test_files_without_a_named_site_omit_the_setting_for_earlier_releases(capsys: Out) -> None:
+def test_files_without_a_named_site_omit_the_setting(capsys: Out) -> None:
     run_json(capsys, "config", "init")
     run_json(capsys, "config", "init", "--join", "dynamo.toml", "--site", "us")
     for file in ("dynamo.toml", "n2.toml"):

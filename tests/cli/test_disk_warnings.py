@@ -30,8 +30,9 @@ def with_disk(**fields: Any) -> Replies:
     """Return healthy replies in which only n1 reports its disk, as during an upgrade."""
     replies = healthy_replies()
     disk = {"size_bytes": 400 * MIB, "free_bytes": 200 * MIB, "room_bytes": 100 * MIB}
+    disk |= {"used": disk_use(), "compaction_error": "", "writes_paused": False, "lost_log": None}
     disk |= dict.fromkeys(("full_in_ms", "growth", "growth_ms"))
-    replies["status"]["n1"]["disk"] = disk | {"used": disk_use(), "compaction_error": ""} | fields
+    replies["status"]["n1"]["disk"] = disk | fields
     return replies
 
 
@@ -62,7 +63,7 @@ def test_health_warns_of_a_filling_disk_without_changing_its_exit_code(
     replies = filling(data_bytes=50 * MIB, keys=500)
     if is_down:
         kill_n3(replies)
-    monkeypatch.setattr("dynamo.admin.health.report.collect_basic", lambda _: basic_input(replies))
+    monkeypatch.setattr("dynamo.admin.health.report.collect_health", lambda _: basic_input(replies))
     text, _ = run_text(capsys, "health", code=exits.UNHEALTHY if is_down else exits.OK)
     assert all(part in " ".join(text.split()) for part in ("disk of n1", "45 s", "50 MiB"))
     report = health_report(verdict(basic_input(replies)))

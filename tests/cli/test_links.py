@@ -331,13 +331,6 @@ def test_a_link_that_is_broken_one_way_is_named() -> None:
     assert not [*links(inputs)]
 
 
-def test_older_nodes_without_link_statistics_produce_no_finding() -> None:
-    replies = healthy_replies(3)
-    for answer in replies.values():
-        del answer["links"], answer["late_ms"]
-    assert finding_texts(replies) == []
-
-
 # --- command output -------------------------------------------------------------------------------
 
 

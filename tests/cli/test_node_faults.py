@@ -16,6 +16,7 @@ from dynamo.core.version import VERSION
 from tests.support.commands import Out
 from tests.support.fakes.admin_ring import AdminFakeRing
 from tests.support.fakes.faulty_ring import DUPLICATE, FaultyFakeRing, run_twice
+from tests.support.fakes.status_replies import hints_reply
 
 pytestmark = pytest.mark.thorough
 
@@ -57,22 +58,22 @@ def test_status_reports_a_uniform_version_only_in_json(ring: FaultyFakeRing, cap
 
 
 def test_mixed_versions_are_listed_per_node(ring: FaultyFakeRing, capsys: Out) -> None:
-    ring.extra_status["n2"] = {}  # the first release does not report its version
+    ring.extra_status["n2"] = {"version": "0.10.0"}
     ring.nodes["n3"].state = "down"
-    who = f"n2 runs 0.1.0; n1 runs {VERSION}"
+    who = f"n2 runs 0.10.0; n1 runs {VERSION}"
     assert f"Versions differ: {who}." in run_text(capsys, "status")
     versions = {node["name"]: node["version"] for node in run_json(capsys, "status")["nodes"]}
-    assert versions == {"n1": VERSION, "n2": "0.1.0", "n3": None}
+    assert versions == {"n1": VERSION, "n2": "0.10.0", "n3": None}
     assert f"Ring shop: {who}; n3: no response" in run_text(capsys, "version")
     assert run_json(capsys, "version")["nodes"] == versions
     output = run_text(capsys, "doctor", code=exits.UNHEALTHY)
-    assert f"the nodes run different versions: n2: 0.1.0; n1: {VERSION}" in output
+    assert f"the nodes run different versions: n2: 0.10.0; n1: {VERSION}" in output
 
 
 def test_versions_are_listed_in_numerical_order(ring: FaultyFakeRing, capsys: Out) -> None:
-    for name, version in (("n1", "0.10.0"), ("n2", "0.9.0"), ("n3", "0.10.1")):
+    for name, version in (("n1", "0.10.0"), ("n2", "0.100.0"), ("n3", "0.99.1")):
         ring.extra_status[name] = {"version": version}
-    assert "n2 runs 0.9.0; n1 runs 0.10.0; n3 runs 0.10.1" in run_text(capsys, "status")
+    assert "n1 runs 0.10.0; n3 runs 0.99.1; n2 runs 0.100.0" in run_text(capsys, "status")
 
 
 def test_mixed_version_ring_is_healthy_so_upgrades_can_proceed(
@@ -213,6 +214,7 @@ def test_hints_output_starts_with_totals(
             {"home": hint_target, "count": 7, "bytes": 2048, "oldest_wall_ms": 0}
             for hint_target in hint_targets
         ]
-        answers = {"n1": {"hints": owed[:1]}, "n2": {"hints": owed[1:]}, "n3": {"hints": []}}
+        answers = {"n1": hints_reply("n1", *owed[:1]), "n2": hints_reply("n2", *owed[1:])}
+        answers["n3"] = hints_reply("n3")
         monkeypatch.setattr(ring, "_hints", answers.__getitem__)
         assert run_text(capsys, "hints").startswith(total)

@@ -12,6 +12,7 @@ from dynamo.cli.main import main
 from dynamo.core.version import VERSION
 from tests.support.commands import Out
 from tests.support.fakes.admin_ring import AdminFakeRing
+from tests.support.fakes.status_replies import hints_reply, tombstones
 
 pytestmark = pytest.mark.thorough
 
@@ -32,9 +33,8 @@ class DegradedFakeRing(AdminFakeRing):
                 self.nodes[other].hints[name] = 120_400
 
     def _status(self, name: str) -> dict[str, Any]:
-        deleted = {"keys": 0, "since_wall_ms": 0, "kept_by": {}}
         more = {"keys": 1_812_204, "up_ms": 10 * DAY_MS, "version": VERSION, "build": "aa"}
-        return super()._status(name) | more | {"deleted": deleted}
+        return super()._status(name) | more
 
     def _metrics(self, name: str) -> dict[str, Any]:
         return {"metrics": []}
@@ -42,10 +42,10 @@ class DegradedFakeRing(AdminFakeRing):
     def _hints(self, name: str) -> dict[str, Any]:
         hints = self.nodes[name].hints.items()
         entries = [
-            {"home": hint_target, "count": count, "bytes": 400 * count}
+            {"home": hint_target, "count": count, "bytes": 400 * count, "oldest_wall_ms": 0}
             for hint_target, count in hints
         ]
-        return {"hints": entries}
+        return hints_reply(name, *entries)
 
     def _repair(self, name: str) -> dict[str, Any]:
         scrub = {"rows": 1_204_332, "ago_ms": DAY_MS, "found": 3, "hurried": False}
@@ -94,7 +94,7 @@ def test_status_shows_the_free_disk_space_of_the_nodes_that_report_it(ring, monk
     assert "FREE" not in " ".join(screen(capsys, "status"))
     disk = {"size_bytes": 200 << 30, "free_bytes": 120 << 30, "room_bytes": 100 << 30}
     reports = {
-        "n1": {"disk": disk | {"growth": None, "compaction_error": ""}},
+        "n1": {"disk": disk | {"growth": None, "compaction_error": "", "lost_log": None}},
         "n2": {"disk": None},
     }
     status = ring._status
@@ -109,7 +109,7 @@ def test_status_shows_the_free_disk_space_of_the_nodes_that_report_it(ring, monk
 def test_status_says_when_key_counts_include_tombstones(ring, monkeypatch, capsys):
     note = "KEYS includes deleted keys whose tombstones have not been purged yet."
     assert note not in screen(capsys, "status")
-    deleted, status = {"keys": 5, "since_wall_ms": 1, "kept_by": {}}, ring._status
+    deleted, status = tombstones(keys=5, since_wall_ms=1), ring._status
     monkeypatch.setattr(ring, "_status", lambda name: status(name) | {"deleted": deleted})
     assert note in screen(capsys, "status")
 

@@ -98,6 +98,7 @@ def test_a_console_that_starts_during_a_change_estimates_the_earlier_part(ring, 
 
 def test_unfinished_copies_count_as_progress(joining):
     copy = {"what": "copy", "arc": 1, "from": [], "to": "n5", "why": "", "rows": ROWS // 2}
+    copy["stalled"] = False
     joining.transfers["n5"] = [copy | {"bytes": 1 << 19}] * 24
     joining.copied_rows["n5"] += 12 * ROWS
     assert joining.bar(20, *FIGURES) == ("running", 0.5, "24 MiB", "48 MiB", 20)
@@ -105,6 +106,7 @@ def test_unfinished_copies_count_as_progress(joining):
 
 def test_a_copy_that_waits_for_the_rate_limit_is_not_stalled(joining):
     copy = {"what": "copy", "arc": 1, "from": [], "to": "n5", "why": "", "rows": 0, "bytes": 0}
+    copy["stalled"] = False
     joining._transfers = lambda name: {"transfers": [copy], "limit_bytes_per_s": 1 << 16}
     assert joining.bar(10 + STALLED_S, "state", "seconds_left") == ("running", 36 * 16)
     copy |= {"stalled": True, "why": "n2 is not responding", "since_ms": 0}
@@ -139,7 +141,7 @@ def test_an_aborted_change_keeps_its_last_progress(joining):
 
 def test_a_change_that_copies_nothing_is_measured_in_partitions(ring):
     ring._status = lambda name: AdminFakeRing._status(ring, name)  # without counters
-    ring._task(["the site default gets replication factor 2"], 80, 0)
+    ring._task(["the site default gets replication factor 2"], {}, 80, 0)
     ring.tasks[0]["arcs_done"] = 20
     assert ring.bar(5, *FIGURES) == ("running", 0.25, "0 B", None, 15)
 
@@ -159,6 +161,7 @@ def test_staged_changes_unjoined_nodes_and_only_real_copies_are_listed(ring):
     assert (shown()["staged"], shown()["unjoined"][0]["next"]) == (["replace n4 by n5"], "")
     ring._do_commit({"plan": ring.plan_id})
     step = {"arc": 3, "from": ["n4"], "to": "n5", "phase": 1, "why": "", "since_ms": 0}
+    step["stalled"] = False
     ring.transfers["n5"] = [
         step | {"what": "propose", "rows": 0, "bytes": 0},
         step | {"what": "copy", "rows": 2, "bytes": 2048},

@@ -5,9 +5,7 @@ import time
 
 import pytest
 
-from dynamo.admin.errors import Unhealthy
 from dynamo.admin.health.collect import collect_all
-from dynamo.console import keys
 from dynamo.console.history import POINTS, RING, History, Point, quantile
 from dynamo.console.monitor import Monitor
 from dynamo.console.snapshot import MATRIX_NODES_MAX, problems, snapshot
@@ -99,11 +97,3 @@ def test_an_even_network_partition_is_not_reported_as_unwritable():
     result = snapshot(inputs, problems(inputs), {})
     assert result["verdict"] == "degraded"
     assert result["message"].startswith("network partition: n1 n2 | n3 n4;")
-
-
-def test_inspecting_a_grouped_key_on_older_nodes_explains_the_failure():
-    ring = FaultyFakeRing()
-    survey = inputs_of(ring).survey
-    ring.status = lambda nodes, *_: {name: {"error": "not a key"} for name in nodes}
-    with pytest.raises(Unhealthy, match="older version"):
-        keys.inspect(admin_of(ring)._connection, survey, "default", "ada", "int:1")

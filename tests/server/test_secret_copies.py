@@ -17,7 +17,7 @@ from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.cli.nodes import secret as commands
 from dynamo.core.cluster.membership_ops import Refusal
-from dynamo.net.key_files import read_client_key
+from dynamo.net.key_files import read_client_key, write_secret
 from dynamo.server.config import identity_of
 from dynamo.server.security.keyring import (
     RingSecret,
@@ -28,7 +28,7 @@ from dynamo.server.security.keyring import (
 )
 from dynamo.server.security.secret_rotation import SecretRotation, can_restart_with
 from tests.server.secret_commands import NAMES, SECRET, diagnosis, on_processes, phases, refusal
-from tests.support.builds.releases import RELEASES, code_of, environment
+from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, environment
 from tests.support.commands import Out, run_json, run_text
 from tests.support.rings.processes.secure import SecureProcessRing
 from tests.support.rings.processes.secure import ring as ring
@@ -183,28 +183,26 @@ def test_outdated_copies_change_nothing_and_a_reverted_file_is_reported(
     assert wait_until(lambda: "would fail after a restart" not in diagnosis(capsys), 60, 0.5)
 
 
-def run_0_6_0(*words: str) -> int:
+def run_release(release: str, *words: str) -> int:
     command = [sys.executable, "-m", "dynamo", "secret", *words]
-    return subprocess.run(command, env=environment(code_of(RELEASES["0.6.0"]))).returncode
+    return subprocess.run(command, env=environment(code_of(RELEASES[release]))).returncode
 
 
 @pytest.mark.slow
 @pytest.mark.net
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("old_nodes", [0, 1, 3])
-def test_rotations_with_the_command_and_the_nodes_of_0_6_0(
+def test_rotations_with_the_command_and_the_nodes_of_the_previous_release(
     ring: SecureProcessRing, capsys: Out, monkeypatch: pytest.MonkeyPatch, old_nodes: int
 ) -> None:
-    ring.start(*NAMES[:old_nodes], env=environment(code_of(RELEASES["0.6.0"])))
+    ring.start(*NAMES[:old_nodes], env=environment(code_of(RELEASES[PREVIOUS])))
     ring.start(*NAMES[old_nodes:])
     ring.await_health()
     for _ in range(2):  # a file that has seen a rotation is harder to tell from an outdated one
         shutil.copy2(SECRET, "outdated.secret")
-        assert run_0_6_0("install", SECRET) == 0
+        assert run_release(PREVIOUS, "install", SECRET) == 0
         assert_refused(capsys, "outdated.secret", "install", "retire")
-        if not old_nodes:  # they protect themselves from the old command
-            assert run_0_6_0("retire", "outdated.secret") == exits.REFUSED
-            run_json(capsys, "keys", "update", SECRET, "ring/admin.key")
+        assert run_release(PREVIOUS, "retire", "outdated.secret") == exits.REFUSED
         assert phases(capsys, "use") == ["in use"] * 3
         with monkeypatch.context() as patch:
             patch.setattr(commands, "send_change", Mock(side_effect=KeyboardInterrupt))
@@ -213,7 +211,7 @@ def test_rotations_with_the_command_and_the_nodes_of_0_6_0(
         assert len({file.read_text() for file in Path().glob("*/cluster.secret")}) == 1
     run_json(capsys, "keys", "new", "shop", "--allow", "read")
     race_two_installs(capsys, monkeypatch)
-    assert run_0_6_0("use", SECRET, "--yes") == 0
+    assert run_release(PREVIOUS, "use", SECRET, "--yes") == 0
 
     def send_to_first(connection, contact, *more) -> None:
         if contact.name != "n1":
@@ -223,12 +221,35 @@ def test_rotations_with_the_command_and_the_nodes_of_0_6_0(
     with monkeypatch.context() as patch:
         patch.setattr(commands, "send_change", send_to_first)
         assert main(["secret", "retire", SECRET]) == exits.INTERRUPTED
-    read_ring_file(Path(SECRET)).write(Path(SECRET), replace=True)  # as 0.6.0 would leave it
-    assert phases(capsys, "retire") == ["current"] * 3
+    assert run_release(PREVIOUS, "retire", SECRET) == 0
+    assert phases(capsys, "status") == ["current"] * 3
+    ring.await_health()
 
-    assert run_0_6_0("install", SECRET) == run_0_6_0("use", SECRET, "--yes") == 0
-    read_ring_file(Path(SECRET))._replace(previous="").write(Path(SECRET), replace=True)
-    if old_nodes == 3:  # nothing shows that the old `retire` stopped before the first node
-        assert "--force" in refusal(capsys, "retire")
-    assert phases(capsys, "retire", *["--force"] * (old_nodes == 3)) == ["current"] * 3
+
+@pytest.mark.heavy
+@pytest.mark.net
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("last_step", ["install", "use", "retire", "marked retire"])
+def test_a_rotation_that_0_6_0_left_unfinished_is_finished_after_the_upgrade(
+    ring: SecureProcessRing, capsys: Out, last_step: str
+) -> None:
+    """An interrupted `retire` has changed only the operator's file, and later releases mark it."""
+    env = environment(code_of(RELEASES["0.6.0"]))
+    ring.start(*NAMES, env=env)
+    subprocess.run([sys.executable, "-m", "dynamo", "health", "--wait", "60s"], env=env, check=True)
+    assert run_release("0.6.0", "install", SECRET) == 0
+    if last_step != "install":
+        assert run_release("0.6.0", "use", SECRET, "--yes") == 0
+    if last_step.endswith("retire"):
+        secret = read_ring_file(Path(SECRET))
+        mark = {"retiring": server_keys(secret.keys())[1]} if last_step == "marked retire" else {}
+        write_secret(Path(SECRET), secret._replace(previous="").fields() | mark, replace=True)
+    ring.kill(*NAMES)
+    ring.start(*NAMES)
+    ring.await_health()
+    if last_step == "install":
+        assert phases(capsys, "use") == ["in use"] * 3
+    assert phases(capsys, "status") == ["in use"] * 3
+    assert phases(capsys, "retire") == ["current"] * 3
+    assert len({read_ring_file(file) for file in Path().glob("*/cluster.secret")}) == 1
     ring.await_health()

@@ -86,7 +86,7 @@ def predict_availability(
     buckets, gone = [], {*failed, *survey.drained}
     for name, site in remaining.items():
         buckets.append(bucket_availability(site, name, gone, None, None, None))
-        for bucket in map(bucket_info, reply.get("buckets", ())):
+        for bucket in map(bucket_info, reply["buckets"]):
             r, w = bucket.properties.r, bucket.properties.w
             if r or w:
                 buckets.append(bucket_availability(site, name, gone, bucket.name, r, w))

@@ -68,8 +68,6 @@ from dynamo.core.base.messages import EMPTY
 
 DESCRIPTORS_MIN = 4_096
 CONNECTION_LIMIT_RATIO_MAX = 0.8
-# For nodes before 0.8.0, which report only their descriptors. They accept clients up to half.
-DESCRIPTORS_USED_MAX = CONNECTION_LIMIT_RATIO_MAX / 2
 LOG_BLOCKED_S = 5
 # Hints for a live node are delivered in seconds. For a node that is down, allow an hour.
 HINT_STUCK_S, HINT_OLD_S = 300, 3_600
@@ -106,7 +104,7 @@ def _replication_factor(survey: Survey) -> int:
     """Return a site's N, or 0 if it is unknown. The ring's `n` is capped at the node count."""
     if survey.ring.sites:
         return survey.ring.sites[0].n
-    return max((x.get("ring", {}).get("copies", 0) for x in survey.replies.values()), default=0)
+    return max((x["ring"]["copies"] for x in survey.replies.values()), default=0)
 
 
 def _placement(inputs: CheckInput, scope: str) -> Iterator[Finding]:
@@ -154,7 +152,7 @@ def hints(inputs: CheckInput) -> Iterator[Finding]:
     for name, reply in inputs.hints.items():
         for hint in reply["hints"]:
             target = hint["home"]
-            age_s = now_s - (hint.get("oldest_wall_ms") or now_s * 1000) / 1000
+            age_s = now_s - (hint["oldest_wall_ms"] or now_s * 1000) / 1000
             away = target in unreachable
             is_full = target in inputs.survey.disk_full
             if age_s < (HINT_OLD_S if away else HINT_STUCK_S) and not is_full:
@@ -197,7 +195,7 @@ def hints(inputs: CheckInput) -> Iterator[Finding]:
 
 
 def _uncounted_hints(survey: Survey) -> Iterator[Finding]:
-    if names := [name for name, reply in survey.replies.items() if reply.get("hints_uncounted")]:
+    if names := [name for name, reply in survey.replies.items() if reply["hints_uncounted"]]:
         yield Finding(
             f"{join_words(names)} {_is(names)} still counting {_its(names)} hints",
             suggest.from_node(WAIT_COMMAND),
@@ -211,7 +209,7 @@ def _uncounted_hints(survey: Survey) -> Iterator[Finding]:
 def _growing_backlogs(survey: Survey) -> Iterator[Finding]:
     rates: Counter[str] = Counter()
     for reply in survey.replies.values():
-        rates.update(reply.get("hints_growing", {}))
+        rates.update(reply["hints_growing"])
     if targets := sorted(rates):
         yield Finding(
             f"writes for {join_words(targets)} arrive faster than they can be delivered",
@@ -235,7 +233,7 @@ def anti_entropy(inputs: CheckInput) -> Iterator[Finding]:
             True,
             nodes=(name,),
         )
-    unready = [name for name, x in inputs.survey.replies.items() if not x.get("ready", True)]
+    unready = [name for name, x in inputs.survey.replies.items() if not x["ready"]]
     if unsure := [name for name in unready if name not in withdrawn]:
         yield Finding(
             f"{join_words(unsure)} {_is(unsure)} still syncing with other replicas",
@@ -248,7 +246,7 @@ def anti_entropy(inputs: CheckInput) -> Iterator[Finding]:
     yield from _behind(inputs.survey)
     away = inputs.survey.unavailable
     for name, reply in inputs.repair.items():
-        for peer, count in reply.get("missed", {}).items():
+        for peer, count in reply["missed"].items():
             yield Finding(
                 f"{name} may lack keys in {plural(count, 'partition')}: it does not count "
                 f"toward their read quorums, and they cannot move, until it syncs with {peer}, "
@@ -280,7 +278,7 @@ def anti_entropy(inputs: CheckInput) -> Iterator[Finding]:
 
 def _behind(survey: Survey) -> Iterator[Finding]:
     replies = survey.replies
-    behind = {name: x["behind"] for name, x in replies.items() if x.get("behind", {}).get("arcs")}
+    behind = {name: x["behind"] for name, x in replies.items() if x["behind"]["arcs"]}
     if behind:
         left, of = sum(x["arcs"] for x in behind.values()), sum(x["of"] for x in behind.values())
         what = (
@@ -298,7 +296,7 @@ def _behind(survey: Survey) -> Iterator[Finding]:
             True,
             nodes=tuple(behind),
         )
-    counting = {name: x["counting"] for name, x in replies.items() if x.get("counting")}
+    counting = {name: x["counting"] for name, x in replies.items() if x["counting"]}
     if counting:
         yield Finding(
             f"{join_words(counting)} {_is(counting)} still counting {_its(counting)} keys, in "
@@ -331,7 +329,7 @@ def corruption(inputs: CheckInput) -> Iterator[Finding]:
             nodes=(name,),
         )
     for name, reply in inputs.survey.replies.items():
-        if reply.get("corrupt") and name not in lost:
+        if reply["corrupt"] and name not in lost:
             damaged = plural(reply["corrupt"], "corrupt record")
             yield Finding(
                 f"{name} has quarantined {damaged}, awaiting repair from another replica",
@@ -356,7 +354,7 @@ def losses(inputs: CheckInput) -> Iterator[Finding]:
                 DEGRADED,
                 nodes=(name,),
             )
-        if (gaps := reply.get("gaps")) and (healing := gaps.get("healing")) and healing["arcs"]:
+        if (healing := reply["gaps"]["healing"])["arcs"]:
             yield Finding(
                 f"the disk of {name} has lost {describe_loss(healing)}, and other replicas are "
                 "being searched for them",
@@ -371,8 +369,8 @@ def transfers(inputs: CheckInput) -> Iterator[Finding]:
     for name, reply in inputs.transfers.items():
         stuck = [
             item
-            for item in reply.get("transfers", ())
-            if item.get("stalled") and item["since_ms"] > TRANSFER_S * 1000
+            for item in reply["transfers"]
+            if item["stalled"] and item["since_ms"] > TRANSFER_S * 1000
         ]
         if stuck:
             first = max(stuck, key=lambda item: item["since_ms"])
@@ -396,8 +394,8 @@ def descriptors(inputs: CheckInput) -> Iterator[Finding]:
     for name, reply in inputs.survey.replies.items():
         limit = inputs.metric(name, "process_max_fds") or 0
         used = inputs.metric(name, "process_open_fds") or 0
-        ratio = reply.get("connection_limit_ratio")
-        if ratio is not None and ratio > CONNECTION_LIMIT_RATIO_MAX:
+        ratio = reply.get("connection_limit_ratio", 0)
+        if ratio > CONNECTION_LIMIT_RATIO_MAX:
             yield Finding(
                 f"{name} is short of file descriptors",
                 f"find the clients that leave connections open, or {fix}",
@@ -406,9 +404,7 @@ def descriptors(inputs: CheckInput) -> Iterator[Finding]:
                 nodes=(name,),
                 is_urgent=True,
             )
-        elif 0 < limit < DESCRIPTORS_MIN or (
-            ratio is None and used > DESCRIPTORS_USED_MAX * limit > 0
-        ):
+        elif 0 < limit < DESCRIPTORS_MIN:
             yield Finding(
                 f"{name} has a limit of {limit:,.0f} file descriptors and is using {used:,.0f}",
                 fix,

@@ -62,9 +62,8 @@ def _rewrite_advice(names: Iterable[str]) -> str:
 def _other_rings(survey: Survey) -> Iterator[Finding]:
     """Report nodes of another ring, which is critical only if that may be this ring's original."""
     replies = survey.replies.values()
-    foreign = {name for reply in replies for name in reply.get("foreign", ())}
-    # Nodes before 0.8.0 cannot rule out any ring.
-    survivors = {name for x in replies for name in x.get("survivors", x.get("foreign", ()))}
+    foreign = {name for reply in replies for name in reply["foreign"]}
+    survivors = {name for x in replies for name in x["survivors"]}
     if names := tuple(sorted(survivors, key=natural_order)):
         others = join_words(names)
         yield Finding(
@@ -93,7 +92,7 @@ def _merging(survey: Survey) -> Iterator[Finding]:
     """Report nodes that had different tables, until their data has reached its replicas."""
     fix = suggest.from_node(WAIT_COMMAND)
     effect = "reads may report existing keys as missing"
-    unknown = {name for x in survey.replies.values() for name in x.get("unknown_members", ())}
+    unknown = {name for x in survey.replies.values() for name in x["unknown_members"]}
     if names := sorted({*unknown, *survey.omitted} - survey.ring.nodes.keys(), key=natural_order):
         yield Finding(
             f"the ring state is outdated: it omits {join_words(names)}",
@@ -102,7 +101,7 @@ def _merging(survey: Survey) -> Iterator[Finding]:
             DEGRADED,
             transient=True,
         )
-    if holders := [name for name, reply in survey.replies.items() if reply.get("stranded")]:
+    if holders := [name for name, reply in survey.replies.items() if reply["stranded"]]:
         yield Finding(
             f"some keys have yet to move from {join_words(holders)} to their replicas",
             f"{fix}; {suggest.command('transfers')} shows progress",
@@ -154,7 +153,7 @@ def edited_members(inputs: CheckInput) -> Iterator[Finding]:
 def start_files(inputs: CheckInput) -> Iterator[Finding]:
     """Report running nodes whose files have changed in a way that would stop their next start."""
     for name, reply in inputs.survey.replies.items():
-        # A missing secret file is a finding of `authentication`, for older nodes too.
+        # A missing secret file is a finding of `authentication`.
         if reply.get("start_problem") and reply.get("secret") != "missing":
             yield Finding(
                 f"{name} would fail after a restart: {reply['start_problem']}",
@@ -185,7 +184,7 @@ def zones(inputs: CheckInput) -> Iterator[Finding]:
 def shared_hosts(ring: Topology, members: Mapping[str, reports.Member]) -> Finding | None:
     """Report replicas that share a host, in a ring or a part of it that has a single site."""
     known = {name: members[name] for name in ring.nodes if name in members}
-    peers = {name: member["peer"] for name, member in known.items() if member.get("peer")}
+    peers = {name: member["peer"] for name, member in known.items() if member["peer"]}
     shared = find_shared_hosts(ring.owners, peers, {name: x["zone"] for name, x in known.items()})
     if shared is None:
         return None

@@ -54,8 +54,8 @@ class DiskDiagnosis:
         self._counted = sum(owners[0] in survey.replies for owners in survey.ring.owners if owners)
 
     def contents(self, name: str) -> list[Cause]:
-        """Return the main contents of a node's disk; none if its release does not report them."""
-        disk = self._survey.replies[name].get("disk")
+        """Return the main contents of a node's disk; none for a store without files."""
+        disk = self._survey.replies[name]["disk"]
         return self.causes(name, disk["used"], inf) if disk else []
 
     def fix(self, names: list[str]) -> str:
@@ -119,7 +119,7 @@ class DiskDiagnosis:
         return Cause(size, f"tombstones that cannot be purged ({purge.why})", purge.fix)
 
     def _hints(self, name: str, size: int) -> Cause:
-        sizes = self._survey.replies[name].get("hint_bytes", {})
+        sizes = self._survey.replies[name]["hint_bytes"]
         target = max(sizes, key=sizes.__getitem__, default="other nodes")
         if target in self._purge.away:
             return Cause(size, f"hints for {target} (which is down)", bring_back([target]))
@@ -149,8 +149,8 @@ def disks(inputs: CheckInput) -> Iterator[Finding]:
             nodes=(name,),
         )
     for name, reply in survey.replies.items():
-        if reply.get("writable", True):
-            filling = _filling(diagnosis, name, reply.get("disk"))
+        if reply["writable"]:
+            filling = _filling(diagnosis, name, reply["disk"])
             if finding := filling or _low_space(diagnosis, name, inputs):
                 yield finding
 
@@ -168,8 +168,8 @@ def directory_fix(survey: Survey, name: str) -> str:
 
 
 def _lost_log(survey: Survey, name: str) -> reports.LostLog | None:
-    disk = survey.replies[name].get("disk")
-    return disk.get("lost_log") if disk else None
+    disk = survey.replies[name]["disk"]
+    return disk["lost_log"] if disk else None
 
 
 def _lost_logs(survey: Survey) -> Iterator[Finding]:
@@ -202,7 +202,7 @@ def _filling(diagnosis: DiskDiagnosis, name: str, disk: reports.Disk | None) -> 
 
 
 def _low_space(diagnosis: DiskDiagnosis, name: str, inputs: CheckInput) -> Finding | None:
-    disk = inputs.survey.replies[name].get("disk")
+    disk = inputs.survey.replies[name]["disk"]
     free = disk["free_bytes"] if disk else inputs.metric(name, "dynamo_disk_free_bytes")
     whole = disk["size_bytes"] if disk else inputs.metric(name, "dynamo_disk_size_bytes")
     if free is None or not whole:

@@ -61,8 +61,8 @@ class ProbeStats(reports.LinkStats):
 
 
 def probe_stats(survey: Survey, one: str, other: str) -> ProbeStats | None:
-    """Return probe statistics, or None if `one` did not respond or is too old to report them."""
-    fields = survey.replies[one].get("links", {}).get(other) if one in survey.replies else None
+    """Return probe statistics, or None if `one` did not respond or has none."""
+    fields = survey.replies[one]["links"].get(other) if one in survey.replies else None
     return ProbeStats(*fields[:6]) if fields else None
 
 
@@ -130,7 +130,7 @@ def _has_slowed(survey: Survey, name: str) -> bool:
 
 def _lagging(survey: Survey) -> dict[str, int]:
     """Return the event loop lag of the nodes that report much more of it than the others."""
-    late = {name: reply.get("late_ms", 0) for name, reply in survey.replies.items()}
+    late = {name: reply["late_ms"] for name, reply in survey.replies.items()}
     return {
         name: ms
         for name, ms in late.items()
@@ -142,7 +142,7 @@ def _lagging(survey: Survey) -> dict[str, int]:
 
 def _is_warmed_up(survey: Survey, name: str) -> bool:
     """Whether a node has run long enough that startup does not dominate its statistics."""
-    return any(_usable_stats(survey, name, peer) for peer in survey.replies[name].get("links", {}))
+    return any(_usable_stats(survey, name, peer) for peer in survey.replies[name]["links"])
 
 
 def _outliers(
@@ -228,7 +228,7 @@ def _suspect_links(survey: Survey, names: list[str]) -> Iterator[tuple[str, str]
     place = {name: at for at, name in enumerate(names)}
     seen = set()
     for one in names:
-        for other, fields in survey.replies[one].get("links", {}).items():
+        for other, fields in survey.replies[one]["links"].items():
             link = ProbeStats(*fields[:6])
             ill = (
                 link.lately_ms >= SLOW_MS

@@ -24,9 +24,9 @@ class PurgeState:
         replies = survey.replies.values()
         self.keys, since_ms, reported = survey.tombstones()
         self.oldest_s = time.time() - since_ms / 1000 if self.keys else 0
-        deadlines_ms = (x.get("settings", {}).get("timeout_ms_max", 0) for x in replies)
+        deadlines_ms = (x["settings"]["timeout_ms_max"] for x in replies)
         self.normal_s = PURGE_DEADLINES * max(deadlines_ms, default=0) / 1000
-        waited_s = min([self.oldest_s, *(x["up_ms"] / 1000 for x in replies if "up_ms" in x)])
+        waited_s = min([self.oldest_s, *(x["up_ms"] / 1000 for x in replies)])
         self.overdue_s = max(0, waited_s - self.normal_s - PURGE_LATE_S)
         # Nodes report only the result of their last sweep, and not why hints are pending.
         self.away = [x for x in survey.unavailable if membership.transition(x) not in GONE]
@@ -40,13 +40,13 @@ class PurgeState:
         self.failures |= {name: f"{name} has no disk space left" for name in self._paused}
         self.blockers = self.failures or (reported if self.keys else {})
         # A node whose join was aborted is not in the survey, but may still hold data.
-        down = [x for x, about in membership.members.items() if about.get("state") == "down"]
+        down = [x for x, about in membership.members.items() if about["state"] == "down"]
         self._absent = [name for name in self.blockers if name in self.away or name in down]
         self.awaits_non_member = any(name not in survey.ring.nodes for name in self._absent)
         # A busy ring always has brief blockers.
         is_lasting = self.failures or self.overdue_s or survey.disk_full
         self.is_stalled = bool(self.blockers and is_lasting)
-        reasons = (x["deleted"].get("release_blocked") for x in replies if x.get("deleted"))
+        reasons = (x["deleted"]["release_blocked"] for x in replies)
         self.release_blocked = next(filter(None, reasons), "")
 
     @property
@@ -73,7 +73,7 @@ class PurgeState:
 def tombstones(inputs: CheckInput) -> Iterator[Finding]:
     survey, purge = inputs.survey, PurgeState(inputs)
     replies = survey.replies.items()
-    if names := [name for name, x in replies if x.get("deleted") and x["deleted"].get("unindexed")]:
+    if names := [name for name, x in replies if x["deleted"]["unindexed"]]:
         yield Finding(
             f"the expiry index of {join_words(names)} is still being built",
             f"wait, and run {suggest.command('doctor')} again",

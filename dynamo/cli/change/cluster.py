@@ -142,12 +142,12 @@ def join(
         _stage(shell, contact, changes[0], if_needed, dry_run)
         return
     if site:
-        site_names(shell.connection, contact)  # waits until the members' versions are known
+        site_names(shell.connection, contact)  # waits until the contact reports its sites
     for change in changes:
         if not dry_run:
             body = {**change, "if_needed": if_needed}
             check_change(shell.connection, contact, reports.STAGE, body)
-        check_known(contact, change["node"])  # an older contact cannot check the change
+        check_known(contact, change["node"])  # `check_change` needs an admin key
     _stage_all(shell, contact, changes, if_needed, dry_run)
 
 
@@ -401,7 +401,7 @@ def _preview_site(
     check_site(site_names(shell.connection, contact), site)
     if not change.get("force"):
         return  # the ring rejects this change
-    nodes = [name for name, member in contact.members.items() if member.get("site") == site]
+    nodes = [name for name, member in contact.members.items() if member["site"] == site]
     if _is_still_up(shell, contact, nodes, change, if_needed):
         return
     preview_site(shell, site)
@@ -583,7 +583,7 @@ def commit(
         shell.print_result({"plan": "", "staged": []}, "Nothing is staged.", "")
         return None
     shell.add_warnings(text for _, text in planview.commit_notes(report))
-    is_risky = report.get("loss") or report.get("lowered")
+    is_risky = report["loss"] or report["lowered"]
     if not shell.json and (dry_run or (not yes and (not plan or is_risky))):
         planview.draw(shell, report)
         shell.print()
@@ -603,7 +603,7 @@ def _confirm_plan(shell: Shell, report: reports.Plan, given_id: str, yes: bool) 
     """Confirm a lossy plan by node names, and one that lowers N or has no id by "yes"."""
     if abandoned := abandoned_nodes(report):
         confirm(shell, " ".join(abandoned), yes, "This may lose acknowledged writes")
-    elif report.get("lowered"):
+    elif report["lowered"]:
         confirm(shell, "yes", yes, "This lowers a replication factor")
     elif not given_id:
         confirm(shell, "yes", yes, "The plan above will be applied")

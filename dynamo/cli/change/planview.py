@@ -26,25 +26,25 @@ def draw(shell: Shell, plan: reports.Plan) -> None:
     """Print a plan."""
     print_staged(shell, plan["staged"])
     shell.print()
-    sites = plan.get("sites", [])
+    sites = plan["sites"]
     if len(sites) > 1 or any(site["n_now"] != site["n_after"] for site in sites):
         rows = [(x["site"], x["nodes"], f"{x['n_now']} → {x['n_after']}") for x in sites]
         shell.print(show.table(["SITE", ">NODES", ">N now → after"], rows))
         shell.print()
     shell.print(_node_table(plan))
     shell.print()
-    if scatter := plan.get("scatter"):
+    if scatter := plan["scatter"]:
         shell.print(_scatter_table(scatter))
         shell.print()
     shell.print(show.text(_moves(plan)))
-    if crossing := plan.get("bytes_between_sites"):
+    if crossing := plan["bytes_between_sites"]:
         shell.print(f"About {size_text(crossing)} will be sent between sites.")
     shell.print(show.notes(_notes(plan)))
 
 
 def lowered_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:
     """Return the styled label and text for each site whose replication factor falls."""
-    return [(("lowered", "bold yellow"), text) for text in plan.get("lowered", ())]
+    return [(("lowered", "bold yellow"), text) for text in plan["lowered"]]
 
 
 def commit_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:
@@ -58,7 +58,7 @@ def _warning_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:
 
 def _second_site_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:
     """Return the note for a change that gives replicas to a second site."""
-    sites = plan.get("sites", [])
+    sites = plan["sites"]
     now, after = sum(x["n_now"] > 0 for x in sites), sum(x["n_after"] > 0 for x in sites)
     text = (
         "With a second site, gateways refuse the Redis commands SET NX and SETNX, because a client "
@@ -75,7 +75,7 @@ def _notes(plan: reports.Plan) -> Iterator[tuple[tuple[str, str], str]]:
     notes += [(("broken", "bold red"), text) for text in plan["violations"]]
     notes += lowered_notes(plan)
     yield from notes
-    if plan.get("loss"):
+    if plan["loss"]:
         yield ("LOSS", "bold red"), str(plan["loss"])
     elif not notes:
         yield ("ok", "green"), "No single node failure during the change would break a quorum."
@@ -88,11 +88,11 @@ def _node_table(plan: reports.Plan) -> Any:
     zones = any(node["zone"] for node in nodes)
     weights = any(node["weight"] != 1 for node in nodes)
     labels = _labels_by_node(plan["staged"])
-    sites = len(plan.get("sites", ())) > 1
+    sites = len(plan["sites"]) > 1
     rows = []
-    for node in sorted(nodes, key=lambda node: (node.get("site", ""), natural_order(node["node"]))):
+    for node in sorted(nodes, key=lambda node: (node["site"], natural_order(node["node"]))):
         cells: list[Any] = [node["node"]]
-        cells += [node.get("site") or "–"] if sites else []
+        cells += [node["site"] or "–"] if sites else []
         cells += [node["zone"] or "–"] if zones else []
         cells += [str(node["weight"])] if weights else []
         shown = node["state"].upper() if node["state"] == "down" else node["state"]
@@ -153,7 +153,7 @@ def _moves(plan: reports.Plan) -> str:
         return f"{text}: replicas are only reordered or dropped."
     if not plan["bytes"]:
         return f"{text}; they contain no data yet."
-    limit = plan.get("limit_bytes_per_s")
+    limit = plan["limit_bytes_per_s"]
     at = f" of {size_text(limit)}/s per node" if limit else " of each node"
     copying = ""
     if plan["seconds"] >= 1:

@@ -26,7 +26,6 @@ from dynamo.admin.tasks import (
     check_done,
     done_text,
     list_tasks,
-    task_nodes,
     task_progress,
 )
 from dynamo.admin.transfer_space import check_space, space_warnings, unchecked_notes
@@ -146,7 +145,7 @@ def _show_all(shell: Shell, known: list[Task]) -> None:
     ]
     shell.print(show.table(("TASK", "STATE", "STARTED", ">PARTITIONS DONE", "CHANGES"), rows))
     for task in known:
-        blockers = task.get("waiting", ())[:3] if task["state"] == RUNNING else ()
+        blockers = task["waiting"][:3] if task["state"] == RUNNING else ()
         if blockers:
             shell.print(
                 show.notes(((f"{task['task']} waiting", "yellow"), why) for why in blockers)
@@ -173,7 +172,7 @@ def _show_one(shell: Shell, task: Task) -> None:
     for sentence in task["changes"]:
         shell.print(f"  {escaped(sentence)}")
     shell.print(f"\nPartitions done: {done_text(task)}")
-    if task.get("waiting"):
+    if task["waiting"]:
         shell.print(show.notes((("waiting", "yellow"), str(why)) for why in task["waiting"]))
     if state == RUNNING:
         shell.notify(
@@ -227,7 +226,7 @@ def _abort_or_resume(
 def _effect(task: Task, verb: str) -> str:
     if verb == "resume":
         return "Its changes are replanned and continue."
-    if removed := [node for node, change in task_nodes(task).items() if change == "remove"]:
+    if removed := [node for node, change in task["nodes"].items() if change == "remove"]:
         return (
             f"The removal of {join_words(removed)} cannot be undone, so the remaining nodes take "
             "over the partitions. Only the rest of the change can be rolled back."
@@ -271,7 +270,7 @@ def follow_task(shell: Shell, name: str) -> int:
 
 def _next_command(shell: Shell, task: Task) -> str:
     """Suggest the next command. A node that has left the ring still has to be stopped."""
-    left = [node for node, verb in task_nodes(task).items() if verb == "leave"]
+    left = [node for node, verb in task["nodes"].items() if verb == "leave"]
     if not left:
         return suggest.command("status")
     holds = "holds" if len(left) == 1 else "hold"
@@ -297,7 +296,7 @@ def _await_with_progress(shell: Shell, name: str) -> Task:
         bar.total = total  # it grows if the contact had not yet learned of every partition
         if done != bar.done:
             bar.advance(done - bar.done)
-        blocker = next(iter(task.get("waiting", ())), "")
+        blocker = next(iter(task["waiting"]), "")
         if task["state"] == RUNNING and blocker != last_blocker:
             last_blocker = blocker
             bar.rename(f"{name}: waiting" if blocker else step)

@@ -72,8 +72,8 @@ def _blockers(replies: dict[str, reports.Transfers]) -> list[tuple[tuple[str, st
     partition_ids: dict[tuple[str, str], list[int]] = {}
     again_ms: dict[tuple[str, str], int] = {}
     for name, reply in replies.items():
-        for item in reply.get("transfers", ()):
-            if item.get("why"):
+        for item in reply["transfers"]:
+            if item["why"]:
                 key = (name, str(item["why"]))
                 partition_ids.setdefault(key, []).append(item["arc"])
                 again_ms[key] = min(item["retry_ms"], again_ms.get(key, item["retry_ms"]))
@@ -91,7 +91,7 @@ def _blockers(replies: dict[str, reports.Transfers]) -> list[tuple[tuple[str, st
 
 def _rates(replies: dict[str, reports.Transfers]) -> Iterator[str]:
     for name, reply in replies.items():
-        rate, limit = reply.get("rate_bytes_per_s", 0), reply.get("limit_bytes_per_s", 0)
+        rate, limit = reply["rate_bytes_per_s"], reply["limit_bytes_per_s"]
         if not rate:
             continue
         of = f" of at most {size_text(int(limit))}/s" if limit else ""
@@ -149,7 +149,7 @@ def _gossip_rows(
         state = survey.state(name)
         shown = show.text((state.upper() if state == "down" else state, show.STATE_STYLES[state]))
         reply = replies.get(name)
-        if not reply or "hash" not in reply:
+        if not reply:
             yield (name, shown, *("–" for _ in range(5)))
             continue
         view = (str(reply["hash"])[:8], "green" if name in largest else "yellow")
@@ -191,7 +191,7 @@ def _gossip_summary(
         if count == 1
         else f"All {count} responding nodes agree on"
     )
-    refused = sum(reply.get("items_refused", 0) for reply in replies.values())
+    refused = sum(reply["items_refused"] for reply in replies.values())
     text = f": {who[0].lower()}{who[1:]} the ring."
     if refused:
         text += (

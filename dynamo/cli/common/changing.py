@@ -50,4 +50,4 @@ def print_staged(shell: Shell, staged: Iterable[reports.StagedChange]) -> None:
 def check_dry_run(shell: Shell, contact: ContactNode, verb: str, body: Mapping[str, Any]) -> None:
     """Raise Refused if the ring would refuse a change."""
     if not check_change(shell.connection, contact, verb, body):
-        shell.warn(f"checking this change needs an admin key, and 0.9.0 on {contact.name}.")
+        shell.warn("checking this change needs an admin key.")

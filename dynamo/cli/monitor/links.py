@@ -94,7 +94,7 @@ def _as_json(survey: Survey, findings: list[Finding]) -> dict[str, Any]:
             entries.append({"from": one, "to": other, "state": state, **fields})
     return {
         "links": entries,
-        "late_ms": {name: reply.get("late_ms") for name, reply in survey.replies.items()},
+        "late_ms": {name: reply["late_ms"] for name, reply in survey.replies.items()},
         "silent": survey.silent,
         "findings": [finding.as_json() for finding in findings],
     }

@@ -325,8 +325,7 @@ def _serve_unsynced(shell: Shell, survey: Survey) -> int:
         if missing:
             shell.print(
                 f"Reads still wait for {join_words(missing)}. A node cannot serve unsynced data if "
-                "it started empty, runs a release before 0.6.0, or has yet to sync with a node of "
-                "its own site."
+                "it started empty, or has yet to sync with a node of its own site."
             )
     return exits.UNHEALTHY if missing else exits.OK
 

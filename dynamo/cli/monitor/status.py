@@ -118,7 +118,7 @@ def status(shell: Shell) -> None:
         staged = "; ".join(map(describe_change, membership.staged))
         shell.print(show.text(("Staged", "bold"), f", not committed: {staged}."))
         shell.print()
-    wide_open = [name for name, x in survey.replies.items() if x.get("door") == "open"]
+    wide_open = [name for name, x in survey.replies.items() if x["door"] == "open"]
     if wide_open:
         warning = f"  No authentication on {join_words(wide_open)} (--insecure)."
         shell.print(show.text(("OPEN", "bold red"), warning))
@@ -221,8 +221,8 @@ def _print_tombstones(shell: Shell, survey: Survey) -> None:
 def _print_conflicts(shell: Shell, survey: Survey) -> None:
     """Report unresolved siblings. They are the application's concern, so health ignores them."""
     replies = survey.replies.values()
-    if most := max((reply.get("conflicts", 0) for reply in replies), default=0):
-        is_counting = any(reply.get("conflicts_uncounted") for reply in replies)
+    if most := max((reply["conflicts"] for reply in replies), default=0):
+        is_counting = any(reply["conflicts_uncounted"] for reply in replies)
         is_exact = survey.ring.n == len(survey.ring.nodes) and not is_counting
         keys = f"{'' if is_exact else 'at least '}{plural(most, 'key')}"
         shell.print(show.text(("Unresolved siblings", "bold yellow"), f" in {keys}."))
@@ -252,7 +252,7 @@ def _node_table(survey: Survey, membership: Membership) -> Any:
         if name not in survey.ring.nodes
     ]
     columns = ["NODE", "ADDRESS", "STATE", ">UPTIME", ">KEYS", ">PRIMARY", ">REPLICA", "HINTS HELD"]
-    disks = {name: disk for name, reply in survey.replies.items() if (disk := reply.get("disk"))}
+    disks = {name: disk for name, reply in survey.replies.items() if (disk := reply["disk"])}
     if disks:
         free = {name: size_text(disk["free_bytes"]) for name, disk in disks.items()}
         columns.insert(-1, ">FREE")
@@ -277,7 +277,7 @@ def _member_row(
         shown += f" {duration_text(silent_s)}"
     if reply is not None and state == "up" and not reply["ready"]:
         shown += ", syncing"
-    if reply is not None and reply.get("draining"):
+    if reply is not None and reply["draining"]:
         shown += ", drained"
     if name in survey.outliers():
         shown += ", slow"
@@ -285,7 +285,7 @@ def _member_row(
         name,
         str(survey.ring.nodes[name]),
         show.text((shown, show.STATE_STYLES[state]), *_transition(membership, name)),
-        duration_text(reply["up_ms"] / 1000) if reply and "up_ms" in reply else "–",
+        duration_text(reply["up_ms"] / 1000) if reply else "–",
         _keys(reply) if reply else "–",
         *(f"{100 * share:.1f} %" for share in shares),
         _hints_held(reply) if reply else "–",
@@ -387,7 +387,7 @@ def _hint_rows(survey: Survey, replies: dict[str, reports.Hints]) -> Any:
         for hint in reply["hints"]:
             # The holder's own view: that is what its delivery waits for.
             state = survey.replies[name]["peers"].get(hint["home"], "down")
-            since = hint.get("oldest_wall_ms")
+            since = hint["oldest_wall_ms"]
             yield (
                 name,
                 hint["home"],
@@ -402,8 +402,8 @@ def _hint_summary(survey: Survey, replies: dict[str, reports.Hints], total: int)
     waiting: Counter[str] = Counter()
     for hint in (hint for reply in replies.values() for hint in reply["hints"]):
         waiting[hint["home"]] += hint["count"]
-    refused = sum(reply.get("refused", 0) for reply in replies.values())
-    counting = [name for name, reply in survey.replies.items() if reply.get("hints_uncounted")]
+    refused = sum(reply["refused"] for reply in replies.values())
+    counting = [name for name, reply in survey.replies.items() if reply["hints_uncounted"]]
     if not total and (refused or counting or survey.unavailable or survey.disk_full):
         text = "No pending hints."
     elif not total:
@@ -416,11 +416,11 @@ def _hint_summary(survey: Survey, replies: dict[str, reports.Hints], total: int)
         )
         text = f"{plural(total, 'hint')} pending ({size_text(size)})"
         text += f" for {hint_targets[0]}." if len(hint_targets) == 1 else f": {each}."
-    created = sum(reply.get("created", 0) for reply in replies.values())
-    delivered = sum(reply.get("delivered", 0) for reply in replies.values())
+    created = sum(reply["created"] for reply in replies.values())
+    delivered = sum(reply["delivered"] for reply in replies.values())
     text += f" Since the nodes started: {created:,} created, {delivered:,} delivered"
     text += f", {refused:,} refused." if refused else "."
-    if rerouted := sum(reply.get("rerouted", 0) for reply in replies.values()):
+    if rerouted := sum(reply["rerouted"] for reply in replies.values()):
         text += f" {rerouted:,} rerouted after ownership changes."
     if counting:
         text += f" Still counting: {join_words(counting)}."

@@ -205,12 +205,6 @@ def _print_success(shell: Shell, result: FetchResult, fetch: bool) -> None:
             f"{count} backed up. Each backup is on its node's machine, and is lost with it."
         )
         shell.print("Copy the backups elsewhere, or use --fetch to collect them on this machine.")
-        # Only releases that verify their backups describe their losses.
-        if unverified := [note["node"] for note in notes if "lost_ms" not in note]:
-            shell.print(
-                f"Nodes before 0.7.0 do not verify their backups: run `dynamo verify` for "
-                f"{join_words(unverified)}."
-            )
     if result.is_resumed:
         shell.print("An interrupted run was resumed, so later writes are not included.")
     shell.print(_period_text(notes))

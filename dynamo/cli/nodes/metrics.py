@@ -5,7 +5,6 @@ from __future__ import annotations
 import click
 
 from dynamo.admin.changes import check_member
-from dynamo.admin.errors import Refused
 from dynamo.cli.common.shared import Shell, command
 from dynamo.core.base import reports
 
@@ -37,11 +36,6 @@ def metrics(shell: Shell, node: str | None) -> None:
     if not replies:
         raise shell.connection.unreachable(nodes)
     report = next(iter(replies.values()))
-    if "metrics" not in report:
-        raise Refused(
-            f"{next(iter(replies))} runs an older version that does not report metrics",
-            code="old_version",
-        )
     if shell.json:
         shell.emit(report)
         return

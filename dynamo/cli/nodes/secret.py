@@ -25,7 +25,7 @@ from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.shared import Shell, command, group
 from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
-from dynamo.net.key_files import read_client_key, read_secret, write_secret
+from dynamo.net.key_files import read_client_key
 from dynamo.server.config import identity_of
 from dynamo.server.security import keyring
 
@@ -33,8 +33,6 @@ SWITCH_S, POLL_S = 30.0, 0.1
 RECONNECT_S = 1.5  # for clients to return to a node, before the next one drains
 OLD, INSTALLED, IN_USE, CURRENT = PHASES = "old", "installed", "in use", "current"
 DOWN, UNKNOWN, WRONG_FILE = "not responding", "another secret", "wrong file"
-# A field of the operator's file while nodes before 0.7.0 may have the old secret: its server key.
-RETIRING = "retiring"
 GET_CURRENT_FILE = (
     "Replace it with the current secret file: the copy of whoever ran the last step, a node's "
     "cluster.secret, or the one in a new backup"
@@ -68,12 +66,13 @@ class _Rotation:
         self._states = query_responding(shell.connection, survey, reports.SECRET)
         if not self._states:
             raise shell.connection.unreachable(shell.connection.seeds())
-        if old := [name for name, state in self._states.items() if not state]:
-            raise Refused(f"first upgrade {join_words(old)} to 0.6.0 or later", code="old_version")
         silent = {name: x for name, x in self.ring.nodes.items() if name not in self._states}
         outcomes = self._connection.transport.handshakes(silent, self._connection.first_timeout)
         self._mismatched = [name for name, outcome in outcomes.items() if outcome == MISMATCH]
-        self._previous = self._previous_keys()
+        # The second server keys that belong to a replaced secret, rather than to a new one.
+        states = self._states.values()
+        pending = {key for x in states if x["has_next"] for key in x["server_keys"][1:]}
+        self._previous = {key for x in states for key in x["server_keys"][1:]} - pending
         self.replaces_pending = False
 
     def _choose_server_keys(self, of_key_file: list[str]) -> None:
@@ -98,35 +97,6 @@ class _Rotation:
                 hint=GET_CURRENT_FILE,
                 code="wrong_state",
             )
-
-    def _previous_keys(self) -> set[str]:
-        """Return those of the nodes' second server keys that belong to a replaced secret.
-
-        Nodes before 0.7.0 do not say whether theirs is that or a new one. It is a replaced one if
-        the file says so, or if a `retire` has left it on the later nodes only.
-        """
-        marks = read_secret(self._file, (), optional=(RETIRING,)) or {}
-        previous, pending, retired_on = {marks.get(RETIRING, "")}, set(), set()
-        for state in self._states.values():
-            first, *others = state["server_keys"]
-            if state.get("has_next"):
-                pending.update(others)
-            elif "has_next" in state or first in retired_on:
-                previous.update(others)
-            if not others and self.secret.tag:  # a file without a tag has seen no rotation
-                retired_on.add(first)
-        return previous - pending - {""}
-
-    def assume_retiring(self) -> None:
-        """Take the second secrets that nodes before 0.7.0 do not identify for replaced ones."""
-        if self._may_be_retiring() and not self._members_in(DOWN):
-            self._previous.update(*(x["server_keys"][1:] for x in self._states.values()))
-
-    def _may_be_retiring(self) -> bool:
-        """Return whether the file may be from a `retire` of 0.6.0 that changed no node."""
-        secret, states = self.secret, self._states.values()
-        is_settled = bool(secret.tag) and not secret.next and not secret.previous
-        return is_settled and not any("has_next" in state for state in states)
 
     def phase(self, name: str) -> str:
         """Return a member's phase, relative to the secret file."""
@@ -177,12 +147,6 @@ class _Rotation:
         used = keyring.server_keys(self.secret.keys())[0]
         agreeing = {name for name, x in self._states.items() if x["server_keys"][0] == used}
         if not self.secret.previous and agreeing == {*self._states, *unknown}:
-            if self._may_be_retiring():
-                return (
-                    f"{GET_CURRENT_FILE}. Only if `retire` of an earlier release has just written "
-                    "it, start all nodes and run `retire` with --force. To discard an installed "
-                    "secret, run `install` with --replace-pending"
-                )
             return (
                 f"{GET_CURRENT_FILE}. To discard the installed secret instead, run `install` with "
                 "--replace-pending, and deploy all key files again"
@@ -226,7 +190,7 @@ class _Rotation:
         self._check_clients()
 
     def _check_clients(self) -> None:
-        """Raise Refused if a key file is of another ring. Those before 0.7.0 do not name it."""
+        """Raise Refused if a key file is of another ring. Files before 0.7.0 do not name it."""
         ring, servers = self.secret.id, {*keyring.server_keys(self.secret.keys()), *self._previous}
         keys = {path: read_client_key(path) for path in self._clients[1:]}
         unsure = {
@@ -254,7 +218,8 @@ class _Rotation:
 
     def distribute(self, secret: keyring.RingSecret, phase: str) -> None:
         """Write the secret file and the key files, and bring each node to `phase`."""
-        before, secret = self.secret, self._with_usable_context_key(secret)
+        before = self.secret
+        self._warn_of_lost_context_key()
         self._verify(phase)  # a confirmation may have taken long
         keyring.outdated_client_keys(self._clients, secret)
         self._write(secret)
@@ -272,7 +237,7 @@ class _Rotation:
 
     def write_files(self, secret: keyring.RingSecret, phase: str, verb: str) -> None:
         """Write the files of `phase`, for an operator who copies them to the nodes."""
-        secret = self._with_usable_context_key(secret)
+        self._warn_of_lost_context_key()
         self._verify(phase)
         keyring.outdated_client_keys(self._clients, secret)
         self._write(secret)
@@ -280,16 +245,13 @@ class _Rotation:
         text = f"No node has changed. Replace each node's secret file with {self._file}."
         self.print(text, self.command(verb))
 
-    def _with_usable_context_key(self, secret: keyring.RingSecret) -> keyring.RingSecret:
-        states = self._states
-        if old := [name for name, x in states.items() if not x.get("keeps_context_key")]:
-            reason = f"0.7.0 or later is not running on {join_words(old)}"
-        elif not self.secret.context_key and any(x["has_context_key"] for x in states.values()):
-            reason = f"{self._file} was written by a release before 0.7.0"
-        else:
-            return secret
-        self._shell.warn(f"This rotation invalidates contexts and etags, because {reason}.")
-        return secret._replace(context_key="") if old else secret  # they would omit it
+    def _warn_of_lost_context_key(self) -> None:
+        """A secret file from before 0.7.0 has no context key, although the nodes may have one."""
+        if not self.secret.context_key and any(x["has_context_key"] for x in self._states.values()):
+            self._shell.warn(
+                f"This rotation invalidates contexts and etags, because {self._file} was written "
+                "by a release before 0.7.0."
+            )
 
     def _verify(self, at_most: str) -> None:
         """Read the nodes and the file again, because another command may have changed them."""
@@ -304,22 +266,10 @@ class _Rotation:
             )
 
     def _write(self, secret: keyring.RingSecret) -> None:
-        """Update the operator's file, and record what `_previous_keys` could not infer later."""
-        if self.secret.previous:
-            self._previous.add(keyring.server_keys(self.secret.keys())[1])
-        self.secret, fields = secret, secret.fields()
+        """Update the operator's file."""
+        self.secret = secret
         self._connection.server_keys = keyring.server_keys(secret.keys())
-        if not secret.previous and self._previous and self._may_keep_previous():
-            fields[RETIRING] = min(self._previous)
-        names = (*secret._fields, RETIRING)
-        if read_secret(self._file, (), optional=names) != dict.fromkeys(names, "") | fields:
-            write_secret(self._file.resolve(), fields, replace=True)
-
-    def _may_keep_previous(self) -> bool:
-        """Return whether a node before 0.7.0 has a replaced secret, or may come back with one."""
-        old = [state for state in self._states.values() if "has_next" not in state]
-        has_previous = any(self._previous.intersection(x["server_keys"]) for x in old)
-        return has_previous or bool(old and self._members_in(DOWN))
+        secret.update(self._file)
 
     def _begin(self, name: str, before: keyring.RingSecret) -> None:
         """Send a new secret to the first node. If another one got there first, restore the file."""
@@ -346,11 +296,11 @@ class _Rotation:
 
     def _advance(self, name: str, phase: str) -> None:
         """Send the file to a node, unless it has that file already."""
-        self._await(name)  # nodes before 0.7.0 accept a file from another rotation
+        self._await(name)  # another command may have changed it
         self.check_file(phase)
-        state, has_context_key = self._states[name], bool(self.secret.context_key)
-        differs = state.get("has_context_key", has_context_key) != has_context_key
-        if self.phase(name) != phase or differs or state.get("has_wrong_file"):
+        state = self._states[name]
+        differs = state["has_context_key"] != bool(self.secret.context_key)
+        if self.phase(name) != phase or differs or state["has_wrong_file"]:
             self._send(name, phase)
             self._shell.notify(f"{name}: {phase}")
 
@@ -367,7 +317,7 @@ class _Rotation:
 
     def print(self, text: str = "", then: str = "") -> None:
         """Print the phase of each member, and the key files if a command has updated them."""
-        wrong = [name for name, state in self._states.items() if state.get("has_wrong_file")]
+        wrong = [name for name, state in self._states.items() if state["has_wrong_file"]]
         phases = {name: self.phase(name) for name in self.ring.nodes}
         phases |= {name: WRONG_FILE for name in wrong if phases[name] != UNKNOWN}
         clients = [*map(str, self._clients)] if text else []
@@ -497,8 +447,6 @@ def retire(
     Deploy the updated key files: until then, clients still trust a server that has the old secret.
     """
     rotation = _Rotation(shell, file, clients)
-    if force:
-        rotation.assume_retiring()
     rotation.check_file(INSTALLED if rotation.secret.next else CURRENT)
     if rotation.secret.next:
         then = rotation.command("use")

@@ -71,8 +71,8 @@ def snapshot_ms(note: reports.BackupNote) -> int:
 def taken_ms(notes: Sequence[reports.BackupNote]) -> int:
     """When a backup was taken. This decides which values had expired, and which backup is newer.
 
-    Nodes before 0.8.0 record their own clock instead of the ring time, so this is the median. Of
-    two clocks it is the earlier one, by which no value expires early.
+    A backup.json from before 0.8.0 has its node's clock instead of the ring time, so this is the
+    median. Of two clocks it is the earlier one, by which no value expires early.
     """
     return median_low(map(snapshot_ms, notes))
 

@@ -210,8 +210,7 @@ class RingSecret(NamedTuple):
         """Encrypt the contents for the holder of an access key."""
         from nacl.public import PublicKey, SealedBox
 
-        fields = self if self.context_key else self[:5]  # 0.6.0 rejects a longer array
-        return SealedBox(PublicKey(z85.decode(public))).encrypt(msgspec.json.encode(fields)).hex()
+        return SealedBox(PublicKey(z85.decode(public))).encrypt(msgspec.json.encode(self)).hex()
 
     @staticmethod
     def unseal(sealed: object, key: KeyPair) -> RingSecret | None:

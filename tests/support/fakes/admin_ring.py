@@ -15,6 +15,7 @@ from dynamo.core.base.messages import Message
 from dynamo.core.cluster import planner
 from dynamo.core.cluster.ring import Member, Ownership, pack_owners
 from dynamo.net.addresses import Address
+from tests.support.fakes.status_replies import node_status
 
 STARTED_MS = 1_700_000_000_000
 LIMIT = 5 << 20
@@ -95,7 +96,8 @@ class AdminFakeRing:
     ) -> tuple[bool, dict[str, Any]] | None:
         name = next(n for n, x in self.nodes.items() if x.port == address.port)
         if verb == "dry run":
-            return not self.refusal, self.refusal or {}
+            plan = self._do_plan({}) if body["of"] in ("abort", "resume") else {}
+            return not self.refusal, self.refusal or plan
         self.done.append((name, verb, dict(body)))
         if self.silent:
             return None
@@ -113,17 +115,9 @@ class AdminFakeRing:
 
     def _status(self, name: str) -> dict[str, Any]:
         others = {n: x.state for n, x in self.nodes.items() if n != name and x.status != "out"}
-        return {
-            "node": name,
-            "peers": others,
-            "silent_ms": {n: 200_000 for n, state in others.items() if state == "down"},
-            "hints": self.nodes[name].hints,
-            "ready": True,
-            "corrupt": 0,
-            "keys": 81_204,
-            "up_ms": 7_260_000,
-            "ring": {"version": 37, "r": 2, "w": 2},
-        }
+        silent_ms = {n: 200_000 for n, state in others.items() if state == "down"}
+        hints = self.nodes[name].hints
+        return node_status(name, peers=others, silent_ms=silent_ms, hints=hints, keys=81_204)
 
     def _keys(self, name: str) -> dict[str, Any]:
         return {"keys": []}
@@ -133,6 +127,9 @@ class AdminFakeRing:
             {
                 "node": n,
                 "address": f"127.0.0.1:{x.port}",
+                "peer": "",
+                "site": "default",
+                "can_rejoin": False,
                 "zone": x.zone,
                 "weight": x.weight,
                 "status": x.status,
@@ -143,7 +140,7 @@ class AdminFakeRing:
         mine = self.nodes[name]
         head = {"node": name, "ring": 37, "hash": mine.hash, "closed": mine.closed}
         head["stable_hash"] = mine.stable_hash or mine.hash
-        return head | {"members": members, "staged": self.staged}
+        return head | {"members": members, "staged": self.staged, "scatter": {}}
 
     def _table(self, name: str) -> dict[str, Any]:
         ownerships = []
@@ -155,7 +152,7 @@ class AdminFakeRing:
         return {"registers": ownerships, "goals": [list(goal) for goal in self.goals]}
 
     def _tasks(self, name: str) -> dict[str, Any]:
-        return {"node": name, "tasks": self.tasks}
+        return {"node": name, "tasks": [{"waiting_here": []} | task for task in self.tasks]}
 
     def _transfers(self, name: str) -> dict[str, Any]:
         mine = self.transfers.get(name, [])
@@ -203,6 +200,7 @@ class AdminFakeRing:
         nodes = [
             {
                 "node": n,
+                "site": "default",
                 "zone": self.nodes[n].zone,
                 "weight": members.get(n, ("", self.nodes[n].weight))[1],
                 "status": self.nodes[n].status,
@@ -211,6 +209,10 @@ class AdminFakeRing:
                 "primary_after": sum(x[0] == n for x in after),
                 "replicas_now": sum(n in x for x in self.current),
                 "replicas_after": sum(n in x for x in after),
+                "replicas_gained": sum(
+                    n in then and n not in now
+                    for now, then in zip(self.current, after, strict=True)
+                ),
             }
             for n in sorted({*members, *self.members()})
         ]
@@ -231,6 +233,10 @@ class AdminFakeRing:
             "violations": [],
             "warnings": [],
             "loss": "",
+            "sites": [],
+            "bytes_between_sites": 0,
+            "lowered": [],
+            "scatter": [],
         } | self.extra
 
     def _do_commit(self, body: dict[str, Any]) -> dict[str, Any]:
@@ -238,19 +244,23 @@ class AdminFakeRing:
         plan = self._do_plan({})
         _, self.goals = self._after()
         verbs = {"join": "joins", "leave": "leaves", "remove": "is removed"}
-        sentences = []
+        sentences, effects = [], {}
         for change in self.staged:
             node, verb = self.nodes[change["node"]], change["verb"]
             node.status = {"leave": "leaving", "remove": "removed"}.get(verb, "in")
             if verb == "replace":
                 node.status, self.nodes[change["by"]].status = "leaving", "in"
                 sentences.append(f"{change['by']} takes the places of {change['node']}")
+                effects |= {change["by"]: "join", change["node"]: "leave"}
             else:
                 sentences.append(f"{change['node']} {verbs.get(verb, verb)}")
+                effects[change["node"]] = verb
         self.staged = []
-        return self._task(sentences, plan["arcs"], plan["moves"])
+        return self._task(sentences, effects, plan["arcs"], plan["moves"])
 
-    def _task(self, sentences: list[str], partitions: int, moves: int) -> dict[str, Any]:
+    def _task(
+        self, sentences: list[str], nodes: dict[str, str], partitions: int, moves: int
+    ) -> dict[str, Any]:
         name = f"c{len(self.tasks) + 3}-9f21"
         self.tasks.insert(
             0,
@@ -259,6 +269,7 @@ class AdminFakeRing:
                 "state": "running",
                 "started_wall_ms": STARTED_MS + len(self.tasks),
                 "changes": sentences,
+                "nodes": nodes,
                 "arcs": partitions,
                 "arcs_done": 0,
                 "waiting": [],
@@ -281,12 +292,14 @@ class AdminFakeRing:
     def _do_abort(self, body: dict[str, Any]) -> dict[str, Any]:
         task = next(x for x in self.tasks if x["task"] == body["task"])
         task["state"] = "aborted"
-        undo = self._task([f"{body['task']} is taken back"], 4, 4)
+        undo = self._task([f"{body['task']} is taken back"], {}, 4, 4)
         return undo | {"task": body["task"], "undo": undo["task"], "kept": []}
 
     def _do_resume(self, body: dict[str, Any]) -> dict[str, Any]:
         old = next(x for x in self.tasks if x["task"] == body["task"])
-        return self._task(old["changes"], old["arcs"], old["arcs"]) | {"resumes": body["task"]}
+        return self._task(old["changes"], old["nodes"], old["arcs"], old["arcs"]) | {
+            "resumes": body["task"]
+        }
 
     def _do_drain(self, body: dict[str, Any]) -> dict[str, Any]:
         return {"node": body["node"], "draining": not body.get("off"), "hints": 0}

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from dynamo.core.base.messages import Message
-from dynamo.core.version import VERSION
 from dynamo.net.addresses import Address
 from tests.support.fakes.admin_ring import AdminFakeRing
+from tests.support.fakes.status_replies import hints_reply
 
 DUPLICATE = "127.0.0.1:7013"
 
@@ -20,9 +20,7 @@ class FaultyFakeRing(AdminFakeRing):
 
     def __init__(self) -> None:
         super().__init__({"n1": "", "n2": "", "n3": ""})
-        self.extra_status: dict[str, dict[str, Any]] = {
-            name: {"version": VERSION, "build": "aa"} for name in self.nodes
-        }
+        self.extra_status: dict[str, dict[str, Any]] = {name: {} for name in self.nodes}
         self.duplicate: dict[str, Any] | None = None
         self.duplicate_is_member = (
             False  # if set, the process at DUPLICATE lists its own address as n3's
@@ -31,7 +29,7 @@ class FaultyFakeRing(AdminFakeRing):
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Message]:
         replies = super().ring(nodes, timeout)
         if DUPLICATE in nodes and self.duplicate_is_member:
-            for member in next(iter(replies.values()))[8]:
+            for member in next(iter(replies.values())).members:
                 member[2] = 7013 if member[0] == "n3" else member[2]
         return replies
 
@@ -46,20 +44,19 @@ class FaultyFakeRing(AdminFakeRing):
         return replies
 
     def _status(self, name: str) -> dict[str, Any]:
-        deleted = {"keys": 0, "since_wall_ms": 0, "kept_by": {}}
-        return super()._status(name) | {"deleted": deleted} | self.extra_status[name]
+        return super()._status(name) | self.extra_status[name]
 
     def _metrics(self, name: str) -> dict[str, Any]:
         return {"metrics": []}
 
     def _repair(self, name: str) -> dict[str, Any]:
-        return {"paused": False, "pairs": [], "lost": []}
+        return {"paused": False, "pairs": [], "lost": [], "missed": {}}
 
     def _groups(self, name: str) -> dict[str, Any]:
-        return {}
+        return {"groups": []}
 
     def _hints(self, name: str) -> dict[str, Any]:
-        return {"hints": []}
+        return hints_reply(name)
 
 
 def run_twice(ring: FaultyFakeRing, alone: int | None) -> None:

@@ -36,6 +36,7 @@ class LargeFakeRing(AdminFakeRing):
         self._do_stage({"verb": "leave", "node": first})
         self._do_commit({"plan": self.plan_id})
         copy = {"what": "copy", "arc": 17, "from": [first], "to": second, "phase": 1, "why": ""}
+        copy["stalled"] = False
         self.transfers[second] = [copy | {"rows": 1200, "bytes": 1 << 20, "since_ms": 4000}]
 
     def status(self, nodes, what, timeout, enough=0):
