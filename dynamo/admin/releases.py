@@ -63,21 +63,26 @@ class NodeReleases:
             version = reply.get("version", "0.1.0")  # the only release that reports none
             node = None if is_supported(version) else UnsupportedNode(name, version, reply)
         if node is None:
-            self.supported.add(address)
-            self.unsupported.pop(address, None)
+            self.record_supported(address)
         else:
             self.unsupported[address] = node
             self.supported.discard(address)
         return node is None
 
+    def record_supported(self, address: Address) -> None:
+        self.supported.add(address)
+        self.unsupported.pop(address, None)
+
 
 def describe_unsupported(versions: Mapping[str, str]) -> str:
-    """Name unsupported nodes and their versions."""
+    """Name unsupported nodes and their versions, which are "" for those that did not respond."""
     groups: dict[str, list[str]] = {}
     for name in sorted(versions, key=natural_order):
         groups.setdefault(versions[name], []).append(name)
     runs = "; ".join(
         f"{join_words(names)} {'run' if names[1:] else 'runs'} {version}"
+        if version
+        else f"{join_words(names)} last ran {UNKNOWN_RELEASE}"
         for version, names in groups.items()
     )
     return f"{runs}, but this release supports only nodes of {OLDEST_SUPPORTED} or later"

@@ -215,14 +215,22 @@ class AdminTransport:
         rings = {name: x.message for name, x in responses.items() if self._tag in (b"", x.tag)}
         if (releases := self.releases) is None:
             return rings
+        unknown = {}
+        for name, ring in rings.items():
+            if not isinstance(ring, m.RingIs):
+                continue
+            if ring.older is not None:  # only releases after 0.10.0 send it
+                releases.record_supported(nodes[name])
+            elif nodes[name] not in releases.supported:
+                unknown[name] = nodes[name]
+            if 2 * len(ring.locked_out) > len(ring.members):
+                unknown |= {x: Address(*at) for x, *at in ring.members if x in ring.locked_out}
         # A node that does not report its release in time is trusted with this one response.
-        unknown = {name: nodes[name] for name in rings if nodes[name] not in releases.supported}
         self.ask_releases(unknown, min(timeout, RELEASE_TIMEOUT_S))
-        if not (old := [name for name in unknown if nodes[name] in releases.unsupported]):
-            return rings
-        releases.on_unsupported()
-        others = {name: address for name, address in nodes.items() if name not in old}
-        return self.ring(others, timeout, enough) if others else {}
+        if any(address in releases.unsupported for address in unknown.values()):
+            releases.on_unsupported()
+        others = {name: at for name, at in nodes.items() if at not in releases.unsupported}
+        return rings if rings.keys() <= others.keys() else self.ring(others, timeout, enough)
 
     def ask_releases(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Any]:
         """Update `releases`, and return the replies of the supported nodes by their own names."""

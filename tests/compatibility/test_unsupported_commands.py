@@ -49,6 +49,10 @@ def statuses(query: str = reports.STATUS) -> dict[str, Any]:
     return {reply["node"]: reply for reply in replies.values()}
 
 
+def views() -> list[dict[str, Any]]:
+    return [*statuses(reports.MEMBERS).values()]
+
+
 def await_all_up() -> None:
     """Wait until all nodes have synced."""
 
@@ -67,6 +71,9 @@ def await_lock_out(*old: str) -> None:
 
     count = len(NAMES) - len(old)
     assert wait_until(lambda: sum(map(is_settled, statuses().values())) == count, 60, 0.1)
+    assert wait_until(
+        lambda: not any(x["closed"] for x in views() if x["node"] not in old), 60, 0.1
+    )
 
 
 def error_of(capsys: Out, line: str) -> dict[str, Any]:
@@ -85,7 +92,7 @@ def check_health(capsys: Out, old: list[str], release: str, *options: str) -> No
     """Check that `health` and `doctor` name the old nodes and the routes, and no other fault."""
     report = run_json(capsys, "health", *options, code=exits.UNHEALTHY)
     finding, *others = report["findings"]
-    assert all(x["level"] == "recovering" for x in others), others
+    assert all(x["level"] in ("changing", "recovering") for x in others), others
     assert (finding["nodes"], finding["level"]) == (old, "degraded")
     assert release in finding["what"]
     assert all(route in finding["fix"] for route in ROUTES)
@@ -107,7 +114,7 @@ def check_refusals(capsys: Out, release: str) -> None:
     assert files() == before
     assert not Path("saved").exists()
     assert not any(x["buckets"] for x in statuses(reports.BUCKETS).values())
-    assert not any(x["staged"] for x in statuses(reports.MEMBERS).values())
+    assert not any(x["staged"] for x in views())
     assert not any(x["draining"] for x in statuses().values())
 
 

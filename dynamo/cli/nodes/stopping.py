@@ -143,6 +143,9 @@ def _check(shell: Shell, settings: Settings) -> None:
 def _with_unsupported(survey: Survey) -> Survey:
     """Judge unsupported nodes like the others, because they may be serving clients."""
     statuses = {name: {**_STATUS_DEFAULTS, **x.status} for name, x in survey.unsupported.items()}
+    for name, status in statuses.items():  # it may still consider up a node that ignores it
+        refusing = [peer for peer, reply in survey.replies.items() if name in reply["locked_out"]]
+        status["peers"] = status["peers"] | dict.fromkeys(refusing, "down")
     replies = survey.replies | cast("StatusReplies", statuses)
     return survey._replace(replies=replies, unsupported={}, refusal=None)
 
