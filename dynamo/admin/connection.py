@@ -20,7 +20,7 @@ from dynamo.admin.releases import (
     NodeReleases,
     UnsupportedNode,
     describe_unsupported,
-    unsupported_ring,
+    upgrade_routes,
 )
 from dynamo.client.errors import (
     ClientClosed,
@@ -107,6 +107,14 @@ class Topology(NamedTuple):
         owners = [tuple(name for name in names if name in nodes) for names in self.owners]
         n = min(site.n, len(nodes)) or max(map(len, owners))
         return self._replace(n=n, nodes=nodes, owners=owners, sites=(site,))
+
+
+class UnsupportedRing(Refused):
+    """Most responding members run an unsupported release. `statuses` are those of the others."""
+
+    ring: Topology
+    unsupported: dict[str, UnsupportedNode]
+    statuses: dict[str, reports.Status]
 
 
 class AdminConnection:
@@ -267,8 +275,11 @@ class AdminConnection:
             if 2 * len(old) > len(members):  # whatever the silent members run
                 break
         self.mark_reported()
-        statuses = {x: replies[x] for x in ring.nodes if "version" in replies.get(x, ())}
-        raise unsupported_ring(ring, old, statuses)
+        text = describe_unsupported({name: node.version for name, node in old.items()})
+        error = UnsupportedRing(text, hint=f"Either {upgrade_routes()}", code="old_version")
+        error.ring, error.unsupported = ring, old
+        error.statuses = {x: replies[x] for x in ring.nodes if "version" in replies.get(x, ())}
+        raise error
 
     def unsupported(self, nodes: Mapping[str, Address]) -> dict[str, UnsupportedNode]:
         """Of nodes that did not respond, return those that run an unsupported release."""

@@ -12,13 +12,11 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo.admin import suggest
-from dynamo.admin.errors import Refused
 from dynamo.client.formatting import join_words, natural_order
 from dynamo.core.base import reports
 from dynamo.core.version import OLDEST_SUPPORTED, is_supported
 
 if TYPE_CHECKING:
-    from dynamo.admin.connection import Topology
     from dynamo.net.addresses import Address
 
 UNKNOWN_RELEASE = f"a release before {OLDEST_SUPPORTED}"
@@ -31,14 +29,6 @@ class UnsupportedNode(NamedTuple):
     name: str
     version: str
     status: Mapping[str, Any]
-
-
-class UnsupportedRing(Refused):
-    """Most responding members run an unsupported release. `statuses` are those of the others."""
-
-    ring: Topology
-    unsupported: dict[str, UnsupportedNode]
-    statuses: dict[str, reports.Status]
 
 
 class NodeReleases:
@@ -95,13 +85,3 @@ def upgrade_routes() -> str:
         "or stop all nodes and start them with this release; see "
         f"{suggest.unbroken(ROUTES_DOCS)}"
     )
-
-
-def unsupported_ring(
-    ring: Topology, unsupported: dict[str, UnsupportedNode], statuses: dict[str, reports.Status]
-) -> UnsupportedRing:
-    """Build the error for a ring that this release cannot manage."""
-    text = describe_unsupported({name: node.version for name, node in unsupported.items()})
-    error = UnsupportedRing(text, hint=f"Either {upgrade_routes()}", code="old_version")
-    error.ring, error.unsupported, error.statuses = ring, unsupported, statuses
-    return error

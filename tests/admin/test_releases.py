@@ -69,3 +69,14 @@ def test_a_node_that_was_just_upgraded_is_not_reported() -> None:
     replies = healthy_replies(3)
     replies["n1"]["locked_out"] = ["n3"]
     assert not survey_of(replies).unsupported_versions()
+
+
+def test_a_locked_out_node_is_reported_even_if_it_does_not_respond() -> None:
+    replies = healthy_replies(3)
+    survey = survey_of(replies)
+    del replies["n3"]
+    for reply in replies.values():
+        reply["peers"]["n3"], reply["locked_out"] = "down", ["n3"]
+    health = verdict(CheckInput(survey, Membership({}, None, [])))
+    assert health.sentence.startswith(f"n3 last ran {UNKNOWN_RELEASE}")
+    assert all(upgrade_routes() in finding.fix for finding in health.findings)
