@@ -215,6 +215,9 @@ class AdminTransport:
         rings = {name: x.message for name, x in responses.items() if self._tag in (b"", x.tag)}
         if (releases := self.releases) is None:
             return rings
+        if rings and self.key is not None and releases.may_read_status is None:
+            responding = {name: nodes[name] for name in rings}
+            releases.may_read_status = self._has_metrics_role(responding, timeout)
         unknown = {}
         for name, ring in rings.items():
             if not isinstance(ring, m.RingIs):
@@ -236,8 +239,6 @@ class AdminTransport:
         """Update `releases`, and return the replies of the supported nodes by their own names."""
         if (releases := self.releases) is None or not nodes:
             return {}
-        if self.key is not None and releases.may_read_status is None:
-            releases.may_read_status = self._has_metrics_role(nodes, timeout)
         request = m.Status(req=REQ, timeout_ms=_ms(timeout), what=releases.query)
         responses = self._exchange(nodes, dict.fromkeys(nodes, request), timeout, 0)
         return {
