@@ -20,7 +20,7 @@ from dynamo.admin.health.findings import HEALTHY
 from dynamo.admin.health.report import await_health
 from dynamo.admin.key_changes import check_admission
 from dynamo.admin.progress import ProgressCallback
-from dynamo.admin.survey import Survey, collect_survey, describe_versions
+from dynamo.admin.survey import Survey, describe_versions, survey_any_release
 from dynamo.admin.transport import ACCEPTED, UNKNOWN_KEY, AdminTransport
 from dynamo.backups.fetch import fetch_backups
 from dynamo.backups.sets import verify_backup
@@ -50,7 +50,7 @@ class Ring:
 
     def view(self) -> RingView:
         """Return the ring's identity and members. Raises DynamoError if no node responds."""
-        survey, transport = collect_survey(self._connection), self._connection.transport
+        survey, transport = survey_any_release(self._connection), self._connection.transport
         members = {}
         for name, address in survey.ring.nodes.items():
             problem = (
@@ -130,7 +130,7 @@ class Ring:
     def describe_versions(self) -> str:
         """Return "" if the ring cannot be queried."""
         with suppress(DynamoError):
-            survey = collect_survey(self._connection)
+            survey = survey_any_release(self._connection)
             return f"Ring {survey.ring.cluster}: {describe_versions(survey)}."
         return ""
 

@@ -196,7 +196,7 @@ def test_keys_set_aside_are_printed_only_with_aside_flag(copy: Path, capfdbinary
         del rows[b"\0" + row_key("k5")]
     output = salvage(capfdbinary, data)
     assert ("k5" in output.lines, output.about["aside"], output.code) == (False, 1, exits.OK)
-    assert "k5" in salvage(capfdbinary, data, "--aside").lines
+    assert "k5" in salvage(capfdbinary, data, "--quarantined").lines
 
 
 @rocksdb_only

@@ -229,7 +229,7 @@ def maintain(run: Any) -> None:
         run(line)
     run("config check ring/n1.toml missing.toml", exits.USAGE)
     run("quarantine --restore", exits.ABSENT)
-    run("aside --forget", exits.ABSENT)
+    run("quarantine --purge", exits.ABSENT)
 
 
 def stage_and_clear(run: Any) -> None:
@@ -271,7 +271,7 @@ def use_without_a_ring(run: Any) -> None:
         *("restore backup/n3 -c ring/n3.toml", "keys renew secrets/cluster.secret"),
         "keys update secrets/cluster.secret secrets/admin.key",
         "restore on-nodes/n3 -c ring/n3.toml --dry-run",
-        *("cluster init other", "docs --search ring", "completion bash"),
+        *("docs --search ring", "completion bash"),
         *("sim coverage --count 1 --profile short", "sim shrink 2 --within 0.1 " + bug),
         "sim zoo nothing-superseded --profile short --jobs 1",
     ):

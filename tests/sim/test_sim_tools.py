@@ -430,7 +430,7 @@ def test_clean_campaign_prints_a_json_summary(capsys: pytest.CaptureFixture[str]
 def test_failed_seed_is_printed_with_its_settings_timeline_and_shrink_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    args = ("run", "--seeds", "0", "--profile", "short", "--plant", BUG)
+    args = ("run", "--seeds", "0", "--profile", "short", "--bug", BUG)
     code, out, err = called(capsys, *args)
     assert code == 1
     assert "FAILED seed 0 at " in out
@@ -507,7 +507,7 @@ def test_other_files_are_not_used_as_a_journal(
         (("run", "--seeds", "9..3"), "such as 0..199"),
         (("run", "--seeds", "1..3", "--count", "4"), "cannot be used with --count"),
         (("run", "--profile", "sunny"), "there are default"),
-        (("run", "--plant", "nothing-supersedes"), f"did you mean {BUG}"),
+        (("run", "--bug", "nothing-supersedes"), f"did you mean {BUG}"),
         (("replay", "nowhere.json"), "neither a seed number nor"),
         (("replay", "1", "--profile", "short", "--key", "k77"), "they wrote"),
     ],
@@ -558,13 +558,13 @@ def test_shrunk_file_reproduces_the_failure(
         "2",
         "--profile",
         "short",
-        "--plant",
+        "--bug",
         BUG,
         "--out",
         str(file),
         "--within",
         "6s",
-        "--sentence",
+        "--description",
         "Nothing is ever superseded.",
         "--json",
     )

@@ -662,7 +662,7 @@ def test_five_nodes_keep_serving_with_three_corrupt_disks(tmp_path: Path) -> Non
     with dynamo.local(nodes=5, path=path) as ring:
         pids = {name: ring._process(name).pid for name in ring.nodes}
         with Clients(ring, known) as clients:
-            assert main(["repair", "--read", "--url", ring.url, "--timeout", "60"]) == 0
+            assert main(["repair", "--scrub", "--url", ring.url, "--timeout", "60"]) == 0
             enough = clients.done + 100  # more operations after the repair
             until(lambda: clients.wrong or clients.done > enough, 60)
         assert clients.wrong == []

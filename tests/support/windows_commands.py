@@ -46,12 +46,10 @@ bucket clear people --yes
 delete greeting
 repair
 quarantine
-aside
 config init new --nodes 3 --secure
 config init --join new/n1.toml
 config check new/n1.toml new/n4.toml
 config show -c new/n1.toml
-cluster init other
 keys init secrets
 keys new app --allow read
 keys list
@@ -85,13 +83,11 @@ sim zoo hint-erased-on-send
 # The lines that do not exit with 0, on Linux either.
 CODES = {
     "quarantine": exits.ABSENT,
-    "aside": exits.ABSENT,
     "cluster remove n3 --dry-run": exits.REFUSED,  # it is running
     "sim shrink 0 --profile calm": exits.FAILED,
 }
 PARTLY_REFUSED = [
     "config init copy --from-backup saved",
-    "cluster init copy --from-backup saved",
     "config check node/dynamo.toml",  # its node has a data directory
 ]
 PUBLIC_NAMES = """
@@ -158,7 +154,7 @@ class WindowsCommandTests:
         results = run_lines(windows, lines)
         assert {line: x for line, x in results.items() if x[0] != exits.OK} == {}
         offered = {line.removeprefix("plain,") for line in results[lines[0]][1].split()}
-        assert offered == {*COMMANDS} - {*POSIX_ONLY, "aside"}
+        assert offered == {*COMMANDS} - {*POSIX_ONLY}
 
     @pytest.mark.net
     @pytest.mark.heavy

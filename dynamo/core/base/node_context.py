@@ -33,7 +33,7 @@ class ProcessInfo:
     auth_mode: str = ""
     build: str = ""  # identifies the installed code
     launch: str = ""  # how the process was started (see `launches`)
-    configured: reports.Identity = field(default_factory=reports.Identity)  # it may update these
+    configured: reports.Configured = field(default_factory=reports.Configured)  # it may change
 
 
 class NodeContext:

@@ -67,11 +67,11 @@ def test_status_health_and_doctor_report_keys_set_aside_on_removed_nodes(
         assert f"dynamo quarantine --node {name} --restore" in output
 
 
-def test_aside_prints_one_export_line_per_key(
+def test_quarantine_prints_one_export_line_per_key(
     manual_ring: AddressedManualRing, capsys: Out
 ) -> None:
     capsys.readouterr()
-    assert main(["aside"]) == exits.OK
+    assert main(["quarantine"]) == exits.OK
     out, err = capsys.readouterr()
     records = [parse_line(line.encode(), b"") for line in out.splitlines()]
     assert sorted(record.full for record in records) == [
@@ -82,19 +82,18 @@ def test_aside_prints_one_export_line_per_key(
     assert "2 keys." in err
 
 
-@pytest.mark.parametrize("command", [("quarantine", "--restore"), ("aside", "--offer")])
 def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
-    manual_ring: AddressedManualRing, capsys: Out, command: tuple[str, str]
+    manual_ring: AddressedManualRing, capsys: Out
 ) -> None:
-    assert "n4: 2 keys restored." in run_cli(capsys, *command)
+    assert "n4: 2 keys restored." in run_cli(capsys, "quarantine", "--restore")
     assert [manual_ring.read("n1", key) for key in ("a", "b")] == [[PAYLOAD.decode()]] * 2
     assert "quarantined" not in run_cli(capsys, "status")
     for report in ("status", "doctor"):
         assert "n4 was removed and is running at 127.0.0.1:7004" in run_cli(capsys, report)
     assert "n4" not in run_cli(capsys, "health")
-    run_cli(capsys, "aside", code=exits.ABSENT)
+    run_cli(capsys, "quarantine", code=exits.ABSENT)
     manual_ring.kill("n4")  # the members report it for a little longer
-    run_cli(capsys, "aside", code=exits.ABSENT)
+    run_cli(capsys, "quarantine", code=exits.ABSENT)
 
 
 def test_forgotten_keys_stay_purged_after_a_restart(
@@ -104,15 +103,15 @@ def test_forgotten_keys_stay_purged_after_a_restart(
         run_cli(capsys, "quarantine", action, "--node", "", code=exits.USAGE)
     assert "n5: 2 keys purged." in run_cli(capsys, "quarantine", "--purge", "--node", "n5")
     assert "n4 has quarantined 2 keys" in run_cli(capsys, "status")
-    assert "n4: 2 keys purged" in run_cli(capsys, "aside", "--forget")
+    assert "n4: 2 keys purged" in run_cli(capsys, "quarantine", "--purge")
     for name in ("n4", "n5"):
         manual_ring.kill(name)
         manual_ring.start(name)
     manual_ring.run(6_000)
     assert "quarantined" not in run_cli(capsys, "status")
     assert [manual_ring.read("n1", key) for key in ("a", "b")] == [[], []]
-    run_cli(capsys, "aside", "--offer", code=exits.ABSENT)
-    run_cli(capsys, "aside", "--offer", "--forget", code=exits.USAGE)
+    run_cli(capsys, "quarantine", "--restore", code=exits.ABSENT)
+    run_cli(capsys, "quarantine", "--restore", "--purge", code=exits.USAGE)
 
 
 def test_removed_node_can_be_queried_directly(
@@ -120,7 +119,7 @@ def test_removed_node_can_be_queried_directly(
 ) -> None:
     for name in manual_ring.rest:
         manual_ring.nodes[name].components.returned_nodes._reports.clear()
-    output = run_cli(capsys, "aside", "--url", "dynamo://127.0.0.1:7005")
+    output = run_cli(capsys, "quarantine", "--url", "dynamo://127.0.0.1:7005")
     assert output.count('"siblings":[7]') == 2
 
 
@@ -160,8 +159,10 @@ def test_duplicate_process_can_only_export_its_keys(
     use_transport(monkeypatch, twins)
     monkeypatch.setattr(sys, "stdin", io.StringIO(""))
     run_twice(twins, 1)
-    assert '"key":"k","siblings":[7]' in run_cli(capsys, "aside", "--url", f"dynamo://{DUPLICATE}")
-    assert "can only export" in run_cli(capsys, "aside", "--forget", code=exits.ABSENT)
+    assert '"key":"k","siblings":[7]' in run_cli(
+        capsys, "quarantine", "--url", f"dynamo://{DUPLICATE}"
+    )
+    assert "can only export" in run_cli(capsys, "quarantine", "--purge", code=exits.ABSENT)
     assert not twins.done
 
 
