@@ -13,8 +13,8 @@ from dynamo.admin.progress import ProgressCallback, ignore_progress
 from dynamo.admin.usage import bucket_usage
 from dynamo.client.calls import buckets as client_buckets
 from dynamo.client.formatting import key_json
-from dynamo.client.parsing import UNITS_S
 from dynamo.core.base import reports
+from dynamo.core.base.durations import UNITS_S
 
 Properties = Mapping[str, Any]
 

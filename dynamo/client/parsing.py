@@ -9,8 +9,6 @@ import re
 from typing import TYPE_CHECKING
 
 from dynamo.client.formatting import BASE64, INTEGER, TEXT, TIME, escaped
-from dynamo.core.base.durations import UNITS_S as UNITS_S
-from dynamo.core.base.durations import parse_duration as parse_duration
 
 if TYPE_CHECKING:
     from dynamo.core.base.sort_keys import SortKey

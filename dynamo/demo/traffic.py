@@ -16,6 +16,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from itertools import batched
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
@@ -268,8 +269,8 @@ class Traffic:
         written = self.write_log.written()
         visits = kv.bucket(VISITS, merge=latest).with_options(write_back=False)
         lost = []
-        for at in range(0, len(written), BATCH):
-            part = {self._key(slot): (slot, visit) for slot, visit in written[at : at + BATCH]}
+        for batch in batched(written, BATCH, strict=False):
+            part = {self._key(slot): (slot, visit) for slot, visit in batch}
             values = visits.get_many(list(part), r="all", raise_on_error=True).found
             for key, (slot, visit) in part.items():
                 if not self._known(slot, values.get(key), visit):

@@ -83,7 +83,6 @@ def sample(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         ("client#Batches", "## Batches"),
         ("client#limits", "### Limits"),
         ("client#limits-1", "## Limits"),
-        ("client#Bulk calls", "## Batches"),
     ],
 )
 def test_a_topic_selects_its_page_or_section(

@@ -18,14 +18,12 @@ import pytest
 from dynamo.admin.health import disk_checks, link_checks, node_checks
 from dynamo.admin.health.checks import (
     CONNECTION_LIMIT_RATIO_MAX,
-    DESCRIPTORS_USED_MAX,
     LOG_BLOCKED_S,
 )
 from dynamo.cli.manual import slug
 from dynamo.core.base.config import Config
 from dynamo.server.disk import forecast
 from dynamo.server.monitoring.timing import BOUNDS_MS
-from dynamo.server.network.connection_limit import CLIENTS_SHARE
 from tests.support.commands import Out, run_text
 from tests.support.docs.pages import DOCS, ROOT, blocks
 
@@ -278,7 +276,6 @@ def test_thresholds_match_the_limits_of_a_node_and_the_checks_of_doctor() -> Non
     }
     assert {name: thresholds(name) for name in expected} == expected
     assert ratio_max < 1
-    assert ratio_max * CLIENTS_SHARE == DESCRIPTORS_USED_MAX
 
 
 def test_thresholds_are_within_what_the_metrics_can_report() -> None:

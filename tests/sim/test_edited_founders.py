@@ -73,6 +73,24 @@ def test_an_edited_list_changes_no_table_after_a_founder_was_lost(loss: str) -> 
     assert tables(world) == before
 
 
+@pytest.mark.quick
+def test_a_founder_that_ignores_its_own_state_cannot_complete_its_poll(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = started()
+    before = tables(world)
+    has_state, contradicts = Bootstrap._has_ring_state, Bootstrap._contradicts_ring
+    monkeypatch.setattr(
+        Bootstrap, "_has_ring_state", lambda x: x._cluster.name != "a" and has_state(x)
+    )
+    monkeypatch.setattr(
+        Bootstrap, "_contradicts_ring", lambda x: x._cluster.name != "a" and contradicts(x)
+    )
+    restart_with(world, "abcde")
+    settle(world)
+    assert tables(world) == before
+
+
 def lose_creator(statuses: str = "", has_table: bool = False) -> PodScheduler:
     """Return a ring whose creator lost its disk after sending b the id and a part of the state."""
     world = PodScheduler(1, FOUNDERS)

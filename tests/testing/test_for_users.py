@@ -230,7 +230,7 @@ def test_a_ring_that_is_made_inside_a_deadline_block_is_limited_by_it() -> None:
 
 
 def test_simulated_and_real_rings_have_the_same_method_signatures() -> None:
-    real, simulated = dynamo.embedded.ring.Ring, dynamo.sim.Ring
+    real, simulated = dynamo.embedded.ring.LocalRing, dynamo.sim.Ring
     for name in (
         *("client", "async_client", "kill", "stop", "start", "pause", "resume", "partition"),
         *("heal", "wait_converged", "status", "change", "leave", "remove", "add_node"),

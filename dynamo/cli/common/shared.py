@@ -33,7 +33,8 @@ from dynamo.cli.common.repeated_options import repeated_options
 from dynamo.cli.common.terminal import open_terminal
 from dynamo.client.errors import ConfigurationError, QuorumUnavailable
 from dynamo.client.formatting import escaped, escaped_output
-from dynamo.client.parsing import parse_duration, parse_level, parse_sites
+from dynamo.client.parsing import parse_level, parse_sites
+from dynamo.core.base.durations import parse_duration
 
 if TYPE_CHECKING:
     from dynamo.admin.progress import ProgressCallback

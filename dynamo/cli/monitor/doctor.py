@@ -42,7 +42,7 @@ def doctor(shell: Shell, show_all: bool = False) -> int:
         passed = [name for name in checks if not by_check[name]]
         unchecked = {check.name: names for check in CHECKS if (names := check.unchecked(inputs))}
         coverage = {"silent": inputs.survey.silent, "unchecked": unchecked}
-        shell.emit(head | {"checks": checks, "passed": passed} | coverage)
+        shell.emit(head | {"checks": checks, "passed": passed, "uncompiled": []} | coverage)
     else:
         _print_passed(shell, inputs, [x for x in CHECKS if not by_check[x.name]], show_all)
         _print_findings(shell, inputs, by_check)

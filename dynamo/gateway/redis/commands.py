@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
+from itertools import batched
 from typing import NamedTuple
 
 from dynamo.client.errors import DynamoError
@@ -266,8 +267,8 @@ async def for_each[T](
         return pacer.run(partial(measured, key), len(key) + (len(values[key]) if values else 0))
 
     results: dict[bytes, T] = {}
-    for start in range(0, len(unique), limits.PIPELINE_MAX):
-        chunk, errors = unique[start : start + limits.PIPELINE_MAX], []
+    for chunk in batched(unique, limits.PIPELINE_MAX, strict=False):
+        errors = []
         outcomes = await asyncio.gather(*map(paced, chunk), return_exceptions=True)
         for key, outcome in zip(chunk, outcomes, strict=True):
             if isinstance(outcome, BaseException):

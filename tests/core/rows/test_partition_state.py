@@ -36,7 +36,7 @@ def test_a_restart_keeps_an_inherited_loss_unless_it_was_resolved():
     for partition in (1, 2):
         ledger.mark_empty(partition)
         lost = Coverage(LOST, (partition_range(partition),), "n2")
-        ledger.record_sync(partition, "n2", lost, peer_synced=True)
+        ledger.record_sync(partition, "n2", lost)
     (resolved,), (unresolved,) = ledger.losses[1], ledger.losses[2]
     ledger.remove(1, resolved)
     manual_ring.stores["n1"].commit()
