@@ -280,10 +280,9 @@ class DiskStore(ABC):
         )
         self.fresh, self.unclean, self.may_have_lost_unsynced = run.fresh, run.unclean, run.outrun
         self.undeleted = run.undeleted
-        rows = {
-            RUN_KEY: run.row(clean=False, pending=run.flags_pending),
-            IDENTITY_KEY: identity_row(*self._owner),
-        }
+        rows = {RUN_KEY: run.row(clean=False, pending=run.flags_pending)}
+        if self.get(spaces.META, IDENTITY_KEY[1:]) != (identity := identity_row(*self._owner)):
+            rows[IDENTITY_KEY] = identity
         self._persist("a write", lambda: self._apply((), rows, sync=True))
         run.begin()
 
