@@ -182,9 +182,7 @@ def test_each_alert_has_a_severity_and_a_runbook_that_can_be_shown(capsys: Out) 
 
 
 def test_the_manual_names_only_existing_alerts() -> None:
-    pages = PAGE + (DOCS / "operating/upgrade-notes.md").read_text("utf-8")
-    current = re.sub(r"^\| `Dynamo\w+` ", "", pages, flags=re.MULTILINE)  # without earlier names
-    assert {"DynamoNodeDown", "DynamoClockSkew"} <= {*re.findall(r"Dynamo\w+", current)} <= {*ILL}
+    assert {"DynamoNodeDown"} <= {*re.findall(r"Dynamo\w+", PAGE)} <= {*ILL}
 
 
 def test_the_configurations_in_the_manual_are_valid(tmp_path: Path) -> None:

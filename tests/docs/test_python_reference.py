@@ -177,13 +177,23 @@ def classes_in(annotation: Any) -> Iterator[type]:
         yield from classes_in(argument)
 
 
+def type_parameters(generic: Any) -> dict[str, Any]:
+    """Return those of a class, or of a function and the class that defines it."""
+    owner = vars(inspect.getmodule(generic)).get(generic.__qualname__.partition(".")[0])
+    parameters = *getattr(owner, "__type_params__", ()), *generic.__type_params__
+    return {x.__name__: x for x in parameters}
+
+
 def test_every_returned_object_has_a_public_class() -> None:
     public = {name.split(".")[-1]: obj for name, obj in public_api.names().items()}
-    returned = [(name, x.__annotations__["return"], x.__globals__) for name, _, x in functions()]
+    returned = [
+        (name, x.__annotations__["return"], x.__globals__ | type_parameters(x))
+        for name, _, x in functions()
+    ]
     for name, cls in classes().items():
         for member in public_api.members(cls).values():
             if member.type and member.name != "serializer":  # which the application provides
-                module = vars(inspect.getmodule(member.owner))
+                module = vars(inspect.getmodule(member.owner)) | type_parameters(member.owner)
                 returned.append((f"{name}.{member.name}", member.type, module))
     private = {
         (name, cls.__name__)

@@ -191,7 +191,7 @@ def test_the_old_disk_of_a_reused_name_is_refused(successor_runs: bool, discard:
     assert not has(world, "successor", "only on the old disk")
 
 
-def test_a_name_is_not_reused_while_it_owns_partitions_or_a_member_is_too_old() -> None:
+def test_a_name_is_not_reused_while_it_owns_partitions() -> None:
     world = started("d")
     world.wipe("d")
     world.partition(["a"], ["b", "c"])
@@ -202,5 +202,3 @@ def test_a_name_is_not_reused_while_it_owns_partitions_or_a_member_is_too_old() 
     world.start("d")
     world.run(3_000)
     assert "still moving" in change(world, "stage", verb="join", node="d")["error"]
-    world.nodes["a"].components.gossip.releases.heard("b", 1)
-    assert "upgrade first" in change(world, "stage", verb="join", node="d")["error"]

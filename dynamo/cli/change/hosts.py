@@ -194,7 +194,7 @@ def upgrade(shell: Shell, **options: Any) -> None:
     the wheel rejects its installed version, and the command lists those. NODE and the checks are
     those of `restart`. A dry run also tries the wheel, in a temporary directory.
 
-    The command changes nothing if any member runs, or has installed, a release before 0.10.0. See
+    The command changes nothing if any member runs, or has installed, an unsupported release. See
     `dynamo docs upgrade-notes#older-rings`.
     """
     _install(shell, "upgrade", **options)
@@ -207,7 +207,7 @@ def upgrade(shell: Shell, **options: Any) -> None:
 @BACKUPS
 @_common_options("health, quorum, files or backup")
 def downgrade(shell: Shell, **options: Any) -> None:
-    """Install an earlier release as `upgrade` does. It must be 0.10.0 or later."""
+    """Install the previous release, with the same steps as `upgrade`."""
     _install(shell, "downgrade", **options)
 
 
