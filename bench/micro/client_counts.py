@@ -108,14 +108,15 @@ def _response(node: str, request: m.Request) -> m.Message:
     if isinstance(request, m.Get):
         part, check = (1 << 10 | 2, b"checksum") if request.flags & m.DIRECT else (0, b"")
         if request.flags & m.BRIEF:
-            return m.GetOk(request.req, b"", [], [node], part, check)
-        return m.GetOk(request.req, request.key * 2, [[_STAMP_MS, _PAYLOAD]], [node], part, check)
+            return m.GetOk(request.req, b"", [], [node], part, check, expiry_origin=0)
+        context, values = request.key * 2, [[_STAMP_MS, _PAYLOAD]]
+        return m.GetOk(request.req, context, values, [node], part, check, expiry_origin=0)
     if isinstance(request, m.Status):
         return m.StatusIs(request.req, b'{"buckets": []}')
     members = [[f"n{i}", "127.0.0.1", i] for i in (1, 2, 3)]
     owners = bytes([3, 0, 0, 0, 1, 0, 2]) * PARTITIONS
     limits = [1024, 4 << 20, 10_000]
-    return m.RingIs(request.req, "ring", 1, 3, PARTITIONS, 2, 2, members, owners, limits)
+    return m.RingIs(request.req, "ring", 1, 3, PARTITIONS, 2, 2, members, owners, limits, older=[])
 
 
 @contextmanager

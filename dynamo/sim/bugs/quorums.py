@@ -261,7 +261,8 @@ def superseded_hidden_and_nothing_shown(patcher: Patcher) -> None:
         ]
         values = [[stamp_ms, payload] for _, _, stamp_ms, _, payload in shown]
         context = self._visibility.seal_context(op.key, op.result)
-        self.replies.succeed(op, m.GetOk(op.client_req, context, values, op.acked[:]))
+        response = m.GetOk(op.client_req, context, values, op.acked[:], expiry_origin=0)
+        self.replies.succeed(op, response)
 
     patcher.set(Reads, "respond", answer)
 
