@@ -66,7 +66,6 @@ def continue_overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
     flags, merged, began_ms = op.flags, False, op.started_ms
     while op.response is not None and isinstance(op.response, m.Conflict):
         context, values = op.response.context, siblings_of(op.response)
-        assert context != op.context, "TRIAL"
         mode = m.CAUSAL if is_last_round(op, began_ms) else m.AUTO
         payload: bytes | None = op.params.payload
         if merged or len(values) > 1:
