@@ -1,4 +1,4 @@
-"""Objects that an earlier release pickled, as for a task queue, load and work in this one."""
+"""Objects that the previous release pickled, as for a task queue, load and work in this one."""
 
 import pickle
 import subprocess
@@ -21,8 +21,8 @@ with dynamo.connect(sys.argv[1], timeout=30) as kv:
 """
 
 
-def test_clients_handles_and_results_pickled_by_0_4_are_usable():
-    old = environment(code_of(RELEASES["0.4.0"]))
+def test_clients_handles_and_results_pickled_by_the_previous_release_are_usable():
+    old = environment(code_of(RELEASES["0.10.0"]))
     with dynamo.local(nodes=1) as ring:
         dumped = subprocess.check_output([sys.executable, "-c", DUMP, ring.url], env=old)
         kv, counter, entry, written, session, results = pickle.loads(dumped)
