@@ -1,12 +1,14 @@
-"""Injected membership bugs: node records, status, gossip, access keys and pending hints."""
+"""Injected membership bugs: node records, status, gossip, access keys, releases and hints."""
 
 from __future__ import annotations
 
+from dynamo.client.protocol.op import SUPPORTED, NodeState, Op
 from dynamo.core.cluster import access
 from dynamo.core.cluster.access import Access
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import IN, LEFT, NodeRecord
+from dynamo.core.cluster.releases import Releases
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.values.records import HintRow
@@ -124,6 +126,34 @@ def any_key_speaks_for_any_node(patcher: Patcher) -> None:
         return self.holder(public) is not None
 
     patcher.set(Access, "speaks_for", speaks_for)
+
+
+# --- Earlier releases -----------------------------------------------------------------------------
+
+DOWNGRADES = scenario_with("downgrade", load_ms=3_000, notice_lost=True)
+
+
+@bug("0.8.0, 0.9.0 and 0.10.0 report the same level", "I39", trigger=DOWNGRADES, rare=True)
+def release_inferred_from_level(patcher: Patcher) -> None:
+    """A peer at the previous feature level is never asked for its version."""
+    patcher.set(Releases, "_request_status", lambda self, name, run: None)
+
+
+@bug("a node before 0.10.0 revives expired values", "I39", trigger=DOWNGRADES, rare=True)
+def put_sent_to_an_unsupported_node(patcher: Patcher) -> None:
+    """A client takes the response of any node as evidence for a supported release."""
+    real = NodeState.set_release
+
+    def set_release(self: NodeState, now_ms: int, release: int) -> list[Op]:
+        return real(self, now_ms, SUPPORTED)
+
+    patcher.set(NodeState, "set_release", set_release)
+
+
+@bug("0.10.0 would misread new messages", "I39", trigger=DOWNGRADES, rare=True)
+def gate_open_during_an_upgrade(patcher: Patcher) -> None:
+    """The gate is open although a member runs an earlier release."""
+    patcher.set(Releases, "is_gate_open", True)
 
 
 # --- Pending hints --------------------------------------------------------------------------------

@@ -47,6 +47,7 @@ from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.full_disks import FullDiskChecker
 from dynamo.sim.checkers.lww import LwwChecker
 from dynamo.sim.checkers.ownership import OwnershipChecker
+from dynamo.sim.checkers.peer_releases import PeerReleaseChecker
 from dynamo.sim.checkers.released_values import ReleaseChecker
 from dynamo.sim.checkers.rewrites import check_times
 from dynamo.sim.checkers.world_view import ViolationSnapshot, WorldView
@@ -649,4 +650,5 @@ CHECKERS: tuple[type[Checker], ...] = (
     ReleaseChecker,
     FullDiskChecker,
     ConditionalPutChecker,
+    PeerReleaseChecker,
 )

@@ -87,6 +87,8 @@ Violations are reported under these ids, each checked in whole or in part:
                 current replica (`restore_drill`)
   I38  whole    a full disk stores no new value from a peer; without any space, it stores no row,
                 vote or sweep mark (`full_disks`)
+  I39  part     a node with an unsupported release counts as down and gets no put until it is
+                upgraded, and any earlier release keeps the gate closed (`peer_releases`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks; no
                 timestamp is ahead of every node's ring time (`rewrites`)
   D1            a dot permanently identifies one write

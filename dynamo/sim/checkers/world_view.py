@@ -67,6 +67,7 @@ class WorldView(Protocol):
     broken: ViolationSnapshot | None
     buries: bool
     faultless: bool
+    notice_lost: bool
     config: Config
     network: Network
     oracle: Oracle

@@ -17,6 +17,8 @@ down. Each fault reverts itself unless `heal` does so first.
     freeze     a pause that also stops the monotonic clock, as on a suspended machine
     stall      the process is paused for a third of every `amount_ms`
     drain      the node is drained, and then returns to service or, with `hold`, is restarted
+    downgrade  the node restarts with an earlier release, which may be unsupported, and later with
+               this one
     slow-cpu   each message takes `amount_ms`, and the node rejects requests beyond its capacity
     slow-disk  each step that writes takes `amount_ms`
 
@@ -110,6 +112,7 @@ ON_REQUEST = (
     "outage",
     "restart",
     "drain",
+    "downgrade",
     "disorder",
     *PARTIAL,
 )
@@ -197,7 +200,7 @@ def schedule(
             for_ms += longest_ms  # longer than the suspicion timeout
         elif kind in PARTIAL:
             for_ms += PARTIAL_MS
-        elif kind == "outage":
+        elif kind in ("outage", "downgrade"):
             for_ms += OUTAGE_MS
         elif kind == "restart":
             for_ms = RESTART_MS + for_ms // 8

@@ -15,6 +15,7 @@ from statistics import median_low
 from dynamo.core.base.spaces import DUE, HINTS, IDS, OBJECTS
 from dynamo.core.node import Node
 from dynamo.core.values.records import CHECKSUM_BYTES
+from dynamo.sim.cluster.old_releases import FEATURE_LEVELS
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import (
     KINDS,
@@ -61,6 +62,7 @@ class Nemesis:
             "stall": self._stall,
             "disorder": self._disorder,
             "drain": self._drain,
+            "downgrade": self._downgrade,
             "flap": self._flap,
             "swizzle": self._stall_links_in_turn,
             "site": self._isolate_site,
@@ -271,6 +273,14 @@ class Nemesis:
         node.cluster.drain(is_draining)
         self._world.note_change()
         self._world.wants_turn(self._world.hosts[name])
+
+    def _downgrade(self, fault: Fault) -> bool:
+        world = self._world
+        if not self._up(fault.host) or any(host.release for host in world.hosts.values()):
+            return False
+        world.install(fault.host, self._rng(fault).choice(list(FEATURE_LEVELS)))
+        self._later(fault.for_ms, world.install, fault.host, "")
+        return True
 
     def _outage(self, fault: Fault) -> bool:
         hosts = self._world.hosts

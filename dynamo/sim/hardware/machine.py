@@ -398,6 +398,7 @@ class Host:
         "node",
         "paused",
         "queue",
+        "release",
         "seen_hash",
         "timer_ms",
         "wall_ms",
@@ -431,6 +432,7 @@ class Host:
         self.ages = frames.DelayEstimator()
         self.boots: dict[str, tuple[int, int]] = {}  # peer -> boot, when heard
         self.seen_hash = 0  # its node's cluster state hash at the world's last check
+        self.release = ""  # the earlier release that it runs, if any
         self.is_destroyed = False  # permanently lost and never restarted
 
     def is_ghost(self, peer: str, boot: int, clock_ms: int, suspicion_ms: int) -> bool:

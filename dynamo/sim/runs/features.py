@@ -229,6 +229,7 @@ FAULTS = {
     "unsynchronised clocks": _feature(option(wall_spread_ms=(WALL_SPREAD_MS,)), chance=0.2),
     "clock jumps": _faults(*CLOCKS),
     "clones": _faults("clone"),
+    "earlier releases": _faults("downgrade", chance=0.2),
     "clock drift": _feature(env.clock_drift),
     "unreliable network": _feature(env.unreliable_network),
     "forced branches": _feature(env.forced_branches),

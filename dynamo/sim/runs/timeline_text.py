@@ -30,6 +30,7 @@ _FAULTS = {
     "slow": "messages of {host} take {amount} ms longer, for {for_ms} ms",
     "stall": "{host} stalls repeatedly, for {for_ms} ms",
     "drain": "{host} is drained, for {for_ms} ms",
+    "downgrade": "{host} runs an earlier release, for {for_ms} ms",
     "disorder": "many messages are lost, repeated or delayed, for {for_ms} ms",
     "slow-cpu": "{host} takes {amount} ms per message, for {for_ms} ms",
     "slow-disk": "the disk of {host} takes {amount} ms per sync, for {for_ms} ms",
