@@ -90,10 +90,10 @@ class PeerReleaseChecker(Checker):
         return [
             name
             for name, node in running.items()
-            if name in node.cluster.member_names <= running.keys()
-            and (
-                node.detector.locked_out & node.cluster.member_names
-                or not node.components.releases.is_gate_open
+            if node.detector.locked_out & node.cluster.member_names & running.keys()
+            or (
+                name in node.cluster.member_names <= running.keys()
+                and not node.components.releases.is_gate_open
             )
         ]
 

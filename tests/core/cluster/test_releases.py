@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from dynamo.core.base import frames, groups, sort_keys
 from dynamo.core.base import messages as m
 from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.ring_changes import commit, stage
 
 LEVELS = {"0.1.0": 0, "0.7.0": 6, "0.8.0": 7, "0.9.0": 7, "0.10.0": 7}
 UNSUPPORTED = ["0.1.0", "0.7.0", "0.8.0", "0.9.0"]
@@ -73,6 +74,26 @@ def test_an_unsupported_peer_is_down_until_it_is_upgraded(release, upgrade):
     assert manual_ring.values(old) == ["v"]
     assert manual_ring.listing(first) == ([old] if upgrade else [], [])
     assert [node.detector.peers_not_up for node in manual_ring.nodes.values()] == [0] * 4
+
+
+def test_a_removed_node_notices_the_upgrade_of_a_peer():
+    manual_ring = MixedReleaseManualRing(5)
+    manual_ring.restart("n2", "0.9.0")
+    manual_ring.isolate("n1")
+    manual_ring.run(1_000)
+    stage(manual_ring, "n3", "remove", "n1")
+    commit(manual_ring, "n3")
+    manual_ring.heal()
+    manual_ring.run(1_000)
+    removed = manual_ring.nodes["n1"]
+    assert removed.cluster.has_departed("n1")
+    assert removed.detector.locked_out == {"n2"}
+
+    manual_ring.isolate("n1")  # or the starting node would contact it
+    manual_ring.restart("n2")
+    manual_ring.heal()
+    manual_ring.run(2_000)
+    assert not removed.detector.locked_out
 
 
 def test_the_rows_of_an_unsupported_peer_are_not_accepted():
