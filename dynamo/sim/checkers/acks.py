@@ -171,7 +171,8 @@ class AckChecker:
         views += filter(None, (self._needed(put, x.table) for x in nodes if x is not None))
         is_removed = world.census.forced(node) or site in world.oracle.isolated_sites
         # A coordinator may have crashed while another node of its site relayed the response.
-        coordinator = world.hosts[node].node or world.hosts.get(alias, world.hosts[node]).node
+        running = (world.hosts[name].node for name in (node, alias) if name in world.hosts)
+        coordinator = next(filter(None, running), None)
         if not any(site in view for view in views) and coordinator:
             # It may not have heard that the replicas of its site were removed.
             view = self._needed(put, coordinator.table, coordinator.cluster.is_force_removed)
