@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 import dynamo
-from dynamo.client.calls import batch, writing
+from dynamo.client.calls import batch, modifying
 from dynamo.embedded.pidfile import until
 from dynamo.sim import Ring
 from tests.support.fakes.socket_ring import SocketFakeRing
@@ -107,7 +107,7 @@ def test_a_simulated_call_that_waits_for_a_cancelled_one_starts_at_once():
 
 
 def in_batch(kv, change):
-    flow = writing.modify(kv._calls, "k", change, 0)
+    flow = modifying.modify(kv._calls, "k", change, 0)
     return kv._driver.run_batch(batch.batch([("k", flow)], True, kv._calls.pacing()))
 
 

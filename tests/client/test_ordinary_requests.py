@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 import dynamo
-from dynamo.client.calls import operations, writing
+from dynamo.client.calls import modifying, operations
 from dynamo.client.calls.call_context import CallContext, ReadArgs, WriteArgs
 from dynamo.client.causality.callers import Callers
 from dynamo.client.causality.context_cache import CallerContexts
@@ -66,7 +66,7 @@ class History:
             return operations.get(calls, key, None, ReadArgs(r=level, timeout=timeout))
         options = WriteArgs(w=level, ttl=rng.choice([None, 5]), timeout=timeout)
         if roll < 0.55:
-            return writing.modify(calls, key, lambda value: 1, None, options)
+            return modifying.modify(calls, key, lambda value: 1, None, options)
         if roll < 0.6:
             return operations.delete(calls, key, dynamo.AUTO, options)
         value = bytes(rng.choice([190_000, 250_000])) if self.is_faulty() else rng.randrange(9)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 import dynamo
-from dynamo.client.calls import writing
+from dynamo.client.calls import modifying
 from dynamo.core.base import messages as m
 from dynamo.core.values import edits, web_session
 from dynamo.integrations.cache import pickled_integer
@@ -110,7 +110,7 @@ def test_an_increment_renews_a_default_ttl_and_adds_none_to_a_permanent_key(ring
 def test_a_delete_that_concurrent_writes_overtake_still_deletes(ring, monkeypatch):
     cache = cache_of(ring.client())
     cache.set("k", 1)
-    monkeypatch.setattr(writing, "pop", Mock(side_effect=dynamo.Overtaken("overtaken")))
+    monkeypatch.setattr(modifying, "pop", Mock(side_effect=dynamo.Overtaken("overtaken")))
     assert cache.delete("k") is True
     assert cache.get("k") is None
 

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from dynamo.client.calls import conditional, own_siblings, write_back, writing
+from dynamo.client.calls import conditional, modifying, own_siblings, write_back, writing
 from dynamo.client.calls.responses import Expiry, left_ms
 from dynamo.client.causality.context_cache import CallerContexts
 from dynamo.client.causality.own_puts import OwnPuts
@@ -94,7 +94,7 @@ def must_exist_only_guards_the_function(patch):
                 raise KeyMissing("no value")
             return change(value)
 
-        return writing.modify(calls, key, guarded, None, options, merge)
+        return modifying.modify(calls, key, guarded, None, options, merge)
 
     patch.setattr(conditional, "modify_existing", modify_existing)
 

@@ -25,7 +25,7 @@ from dynamo.client.api.unsupported import (
     only_a_key,
 )
 from dynamo.client.api.watch_iterators import RETRY_FOR, Watch
-from dynamo.client.calls import buckets, clearing, conditional, operations, writing
+from dynamo.client.calls import buckets, clearing, conditional, modifying, operations
 from dynamo.client.calls.batch import MISSING, Progress
 from dynamo.client.calls.buckets import Properties
 from dynamo.client.calls.call_context import ReadArgs, WriteArgs, checked_merge
@@ -351,14 +351,14 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
 
         One of several racing clients gets the value, or one per side of a network partition.
         """
-        return self._driver.run(writing.pop(self._calls, key, default))
+        return self._driver.run(modifying.pop(self._calls, key, default))
 
     def setdefault(self, key: Key, value: T) -> T:
         """Return the key's value. If it has none, store and return `value`.
 
         One of several racing clients stores its value, or one per side of a network partition.
         """
-        current: T = self._driver.run(writing.setdefault(self._calls, key, value))
+        current: T = self._driver.run(modifying.setdefault(self._calls, key, value))
         return current
 
     def get_many(

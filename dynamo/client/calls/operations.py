@@ -16,7 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dynamo.client import merge as merges
-from dynamo.client.calls import clearing, conditional, writing
+from dynamo.client.calls import clearing, conditional, modifying, writing
 from dynamo.client.calls.batch import (
     BATCH_BYTES,
     MISSING,
@@ -33,6 +33,7 @@ from dynamo.client.calls.converged import SHORTEST_MS, Convergence
 from dynamo.client.calls.responses import Expiry, Identical, response_of
 from dynamo.client.calls.results import Entry, LiveEntry, Written, expiry_of
 from dynamo.client.calls.scan import ScannedKey
+from dynamo.client.calls.siblings import merge_siblings, single_value
 from dynamo.client.calls.trace import summary
 from dynamo.client.calls.write_back import write_back
 from dynamo.client.causality.context import AUTO, Auto, Context
@@ -92,7 +93,7 @@ def get(
     chosen = calls.merge_function(merge)
     if isinstance(siblings, Identical) and chosen is merges.raise_:
         return siblings[0]  # no write-back: another client's merge function may count them
-    merged = writing.merge_siblings(calls, key, siblings, response, chosen)
+    merged = merge_siblings(calls, key, siblings, response, chosen)
     option = calls.options.write_back
     if (merge is None if option is None else option) and not response.degraded:
         yield from write_back(calls, key, full, until, response, merged, chosen)
@@ -172,7 +173,7 @@ def listed_entry(calls: CallContext, scanned: ScannedKey) -> LiveEntry[Any]:
     if len(entry.siblings) > 1 and (merge := calls.merge_function()) is not merges.raise_:
         # This decodes the siblings again, in case the function changes its arguments.
         arguments = calls, entry.key, response_of(scanned.op), merge, None, False
-        entry._merge = cache(partial(writing.single_value, *arguments))
+        entry._merge = cache(partial(single_value, *arguments))
     return entry
 
 
@@ -223,7 +224,7 @@ def modify(
     if type(must_exist) is not bool:
         raise ConfigurationError(f"must_exist must be True or False, not {must_exist!r}")
     if not must_exist:
-        return writing.modify(calls, key, change, default, options, merge)
+        return modifying.modify(calls, key, change, default, options, merge)
     if default is not None:
         raise ConfigurationError("must_exist=True cannot be combined with a default")
     return conditional.modify_existing(calls, key, change, options, merge)

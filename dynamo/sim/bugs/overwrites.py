@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo.client.calls import overwrite, write_back, writing
+from dynamo.client.calls import modifying, overwrite, write_back, writing
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.queues import Queues
 from dynamo.core.base import messages as m
@@ -80,12 +80,13 @@ def each_round_another_put(patcher: Patcher) -> None:
 
     patcher.set(overwrite, "next_round", next_round)
     patcher.set(writing, "next_round", next_round)
+    patcher.set(modifying, "next_round", next_round)
 
 
 @bug("D5: a change counts once", "I7", trigger=crashing(weights={"extend": 1}), rare=True)
 def changed_anew_though_it_may_be_stored(patcher: Patcher) -> None:
     """`modify` reapplies its function to a value that may already include the change."""
-    real = writing._sent
+    real = modifying._sent
 
     def sent(calls: Any, op: Op, contexts: Any) -> Any:
         answer = yield from real(calls, op, contexts)
@@ -93,7 +94,7 @@ def changed_anew_though_it_may_be_stored(patcher: Patcher) -> None:
             op.uncertain = False
         return answer
 
-    patcher.set(writing, "_sent", sent)
+    patcher.set(modifying, "_sent", sent)
 
 
 @bug("D4", "I1", "I6", trigger=UNREAD)

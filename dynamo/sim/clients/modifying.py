@@ -11,7 +11,7 @@ from typing import Any
 
 from dynamo.client.calls.call_context import DEFAULT_WRITE
 from dynamo.client.calls.conditional import modify_existing
-from dynamo.client.calls.writing import modify
+from dynamo.client.calls.modifying import modify
 from dynamo.client.errors import ConflictError, DynamoError
 from dynamo.client.protocol.op import Op
 from dynamo.sim.checkers import lww

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.client import merge
-from dynamo.client.calls import conditional, operations, writing
+from dynamo.client.calls import conditional, modifying, operations
 from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.causality.context import AUTO
 from dynamo.client.errors import DynamoError
@@ -63,9 +63,9 @@ def guard(client: SimClient, key: bytes) -> Lane:
     elif verb == "add":
         yield from call.attempt(conditional.add(calls, key, [], WriteArgs()))
     elif verb == "pop":
-        yield from call.attempt(writing.pop(calls, key, True))
+        yield from call.attempt(modifying.pop(calls, key, True))
     else:
-        yield from call.attempt(writing.setdefault(calls, key, ["default"]))
+        yield from call.attempt(modifying.setdefault(calls, key, ["default"]))
     _check(client, key, call, verb)
 
 

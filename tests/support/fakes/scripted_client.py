@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import dynamo
-from dynamo.client.calls import operations, writing
+from dynamo.client.calls import modifying, operations
 from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.view import View
 from dynamo.client.causality.callers import Callers
@@ -89,7 +89,7 @@ class ScriptedClient(View[Any]):
         return self.run(operations.read(self._calls, "k"), *responses)
 
     def modify(self, fn: Callable[[Any], Any], *responses: Message, default: Any = None) -> Any:
-        return self.run(writing.modify(self._calls, "k", fn, default), *responses)
+        return self.run(modifying.modify(self._calls, "k", fn, default), *responses)
 
     @property
     def last(self) -> tuple[int, bytes, Any]:

@@ -1,0 +1,264 @@
+"""The flows behind `modify`, `pop` and `setdefault`, which retry if the key has changed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import deepcopy
+from typing import Any
+
+from msgspec.structs import replace
+
+from dynamo.client import merge as merges
+from dynamo.client.calls import deleting, writing
+from dynamo.client.calls.batch import MISSING, Flow
+from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteArgs
+from dynamo.client.calls.merging import refuse_coroutine
+from dynamo.client.calls.overwrite import (
+    is_last_round,
+    next_round,
+)
+from dynamo.client.calls.responses import (
+    Expiry,
+    ValuesResponse,
+    response_of,
+)
+from dynamo.client.calls.siblings import single_value
+from dynamo.client.causality.context_cache import ContextCache, logical_time
+from dynamo.client.errors import (
+    KeyMissing,
+    Overtaken,
+    QuorumUnavailable,
+    WrongType,
+)
+from dynamo.client.merge import Merge
+from dynamo.client.protocol.op import Op, QueueTicket
+from dynamo.client.protocol.outcomes import shown_key
+from dynamo.client.protocol.params import PutParams
+from dynamo.client.unknown_fields import inherit
+from dynamo.core.base import messages as m
+from dynamo.core.base.sort_keys import SortKey
+from dynamo.core.quorum.levels import is_degradable
+
+Key = SortKey
+MUTABLE = (list, dict, set)
+AWAIT_OUTSIDE = (
+    "Define it with `def`, also for an asyncio client, and await what it needs before modify(). "
+    "Or call read(key), await your function, and call put(key, value, if_match=entry)"
+)
+
+# Returns the payload and flags that replace a response's values, or None to leave them unchanged.
+Choose = Callable[[ValuesResponse], tuple[bytes, int] | None]
+
+
+def modify(
+    calls: CallContext,
+    key: Key,
+    change: Callable[[Any], Any],
+    default: Any,
+    options: WriteArgs = DEFAULT_WRITE,
+    merge: Merge | None = None,
+) -> Flow[Any]:
+    """Apply `change` to the current value and store the result, retrying on concurrent writes."""
+    chosen = calls.merge_function(merge)
+    changed: list[Any] = []
+
+    def choose(read: ValuesResponse) -> tuple[bytes, int]:
+        changed[:] = [changed_value(calls, key, read, change, default, chosen)]
+        return calls.coder.encode(key, changed[0]), 0
+
+    params, flags = calls.put_params(options), calls.conditional_availability
+    # A merge must not discard the values that a degraded read could not see.
+    if not (flags or merges.discards_siblings(chosen) or merges.discards_siblings(calls.merge)):
+        # Without the option, MODIFY only makes errors suggest it.
+        could_help = calls.availability or is_degradable(params.w, params.flags)
+        flags = calls.availability | m.MODIFY if could_help else 0
+    params = params.with_flags(flags | m.RESERVE)
+    can_merge = chosen is not merges.raise_
+    until = calls.deadline_ms(options.timeout)
+    with_siblings = yield from read_modify_write(
+        calls, key, choose, params, until, can_merge, has_default=default is not None
+    )
+    if with_siblings is None or not can_merge:
+        return changed[0]
+    # Concurrent writes elsewhere created siblings. Merge them once: while those writes continue,
+    # further puts would only create new siblings.
+    op, response = with_siblings
+    value = single_value(calls, key, response, chosen, default, True)
+    params = replace(
+        writing.with_expiry(params, Expiry.of(response)), payload=calls.coder.encode(key, value)
+    )
+    params = params.as_rewrite(response.values[0][m.VALUE_STAMP_MS])
+    repeat = calls.put_op(op.key, op.deadline_ms, params, response.context)
+    contexts = calls.context_cache()
+    yield repeat
+    if type(repeat.response) is m.PutOk:
+        writing.record_write(calls, key, op.key, repeat, repeat.response, contexts)
+    else:  # the change is still stored
+        writing.record_unknown_outcome(calls, repeat, contexts)
+    return value
+
+
+def changed_value(
+    calls: CallContext,
+    key: Key,
+    read: ValuesResponse,
+    change: Callable[[Any], Any],
+    default: Any,
+    merge: Merge,
+) -> Any:
+    """Call the function of `modify` with a response's value, and return its result."""
+    if not callable(change):
+        raise WrongType(
+            f"modify() takes a function of the current value, not {type(change).__name__}",
+            hint="To store a value, use put(key, value)",
+        )
+    values = read.values
+    # A function that mutates its argument must not change the caller's default.
+    start = deepcopy(default) if isinstance(default, MUTABLE) else default
+    given = single_value(calls, key, read, merge, start, False)
+    can_change = isinstance(given, MUTABLE)
+    before = calls.coder.encode(key, given) if can_change and values else b""
+    changed = change(given)
+    refuse_coroutine(changed, "the function of modify()", AWAIT_OUTSIDE)
+    # Compare a default directly, because the bucket may be unable to encode it.
+    if (
+        changed is None
+        and can_change
+        and (calls.coder.encode(key, given) != before if values else given != default)
+    ):
+        raise WrongType(
+            f"the function has changed its argument and returned None, so {key!r} would have "
+            "lost its value; nothing was stored",
+            hint="Return the new value: lambda items: [*items, item], not items.append(item)",
+        )
+    return inherit(changed, given)
+
+
+def pop(calls: CallContext, key: Key, default: Any) -> Flow[Any]:
+    """Delete the current value and return it."""
+    chosen = calls.merge_function()
+    current: list[Any] = []
+
+    def choose(read: ValuesResponse) -> tuple[bytes, int] | None:
+        if not read.values and calls.callers.shared.is_partial(read.context):
+            text = f"no replica can confirm that {key!r} has no value; nothing was done"
+            raise QuorumUnavailable(text, op="delete", key=key, hint="Try again later")
+        current[:] = [single_value(calls, key, read, chosen, MISSING, False)]
+        return (b"", m.DELETE) if read.values else None
+
+    params = calls.put_params(flags=calls.conditional_availability | m.RESERVE)
+    yield from read_modify_write(calls, key, choose, params, calls.deadline_ms(), False)
+    if current[0] is not MISSING:
+        return current[0]
+    if default is MISSING:
+        raise KeyMissing(f"{key!r} has no value", op="get", key=key)
+    return default
+
+
+def setdefault(calls: CallContext, key: Key, value: Any) -> Flow[Any]:
+    """Store `value` if the key has none, and return the key's value."""
+    chosen = calls.merge_function()
+    payload = calls.coder.encode(key, value)
+    current: list[Any] = []
+
+    def choose(read: ValuesResponse) -> tuple[bytes, int] | None:
+        current[:] = [single_value(calls, key, read, chosen, value, False)]
+        return None if read.values else (payload, 0)
+
+    params = calls.put_params()
+    with_siblings = yield from read_modify_write(
+        calls, key, choose, params, calls.deadline_ms(), False
+    )
+    if with_siblings is None:
+        return current[0]
+    _, response = with_siblings
+    return single_value(calls, key, response, chosen, value, True)
+
+
+def read_modify_write(
+    calls: CallContext,
+    key: Key,
+    choose: Choose,
+    params: PutParams,
+    until: int,
+    can_merge: bool,
+    has_default: bool = False,
+) -> Flow[tuple[Op, m.PutOk] | None]:
+    """Read a key and write what `choose` returns, choosing again if the key has changed.
+
+    Returns the put and its response if it has siblings. With `can_merge`, a call that keeps losing
+    the race writes a sibling instead of raising Overtaken, except under last write wins. The read
+    may degrade if the write may, and with `has_default` it needs no replica.
+    """
+    full, contexts, ticket = calls.full_key(key), calls.context_cache(), QueueTicket()
+    began = logical_time()
+    op = calls.get_before(params, full, until, params.flags & (m.ALWAYS_AVAILABLE | m.MODIFY))
+    op.ticket = ticket
+    try:
+        yield op
+        began_ms = op.started_ms
+        op = yield from calls.fresh(full, op)
+        read: m.GetOk = calls.read_before_write(op) if has_default else response_of(op)
+        calls.classify_read(op)
+        if read.degraded:  # looking for a quorum again would use up the remaining time
+            params = params.with_flags(m.DEGRADE)
+        latest: ValuesResponse = read
+        mode, rounds, can_merge = m.AUTO, 0, can_merge and not read.last_write_wins
+        while True:
+            context = latest.context
+            contexts.read(full, began, context, op.ended_ms, len(latest.values))
+            chosen = choose(latest)
+            if chosen is None:
+                yield writing.release_op(full, ticket)
+                return None
+            payload, flags = chosen
+            proposed = replace(params, flags=params.flags | flags | m.IF_SAME, payload=payload)
+            began, rounds = logical_time(), rounds + 1
+            op = calls.put_op(
+                full, until, writing.with_expiry(proposed, Expiry.of(latest)), context, mode
+            )
+            op.ticket = ticket
+            response = yield from _sent(calls, op, contexts)
+            if not isinstance(response, m.Conflict):
+                if flags & m.DELETE:
+                    op = yield from deleting.finish_conditional(calls, key, op)
+                    response = response_of(op)
+                writing.record_write(calls, key, full, op, response, contexts)
+                return (op, response) if response.values else None
+            if op.maybe_applied:
+                # Choosing again would apply the change twice if the first attempt was stored.
+                if not can_merge:
+                    writing.record_unknown_outcome(calls, op, contexts)
+                    raise _overtaken(op, rounds, "one attempt may have been stored", True)
+                op = next_round(op, op.context, m.CAUSAL, op.flags & ~m.IF_SAME)
+                response = yield from _sent(calls, op, contexts)
+                writing.record_write(calls, key, full, op, response, contexts)
+                return (op, response) if response.values else None
+            if is_last_round(op, began_ms):
+                if not can_merge:
+                    raise _overtaken(op, rounds, "nothing was stored", False)
+                mode = m.CAUSAL
+            latest = response
+    except Exception:
+        if op.response is not None:
+            yield writing.release_op(full, ticket)
+        raise
+
+
+def _sent(calls: CallContext, op: Op, contexts: ContextCache) -> Flow[Any]:
+    yield op
+    return writing.put_response(calls, op, contexts)
+
+
+def _overtaken(op: Op, rounds: int, what: str, maybe_applied: bool) -> Overtaken:
+    key = shown_key(op.key)
+    tries = "once" if rounds == 1 else f"{rounds} times"
+    return Overtaken(
+        f"concurrent writes changed {key!r} {tries} during this call; {what}",
+        op="put",
+        key=key,
+        maybe_applied=maybe_applied,
+        hint="Read the key before retrying"
+        if maybe_applied
+        else "Retry with a longer timeout, or use a CRDT such as a counter or a set",
+    )

@@ -1,0 +1,53 @@
+"""Turns the siblings of a response into one value, or into a ConflictError."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dynamo.client import merge as merges
+from dynamo.client.calls import writing
+from dynamo.client.calls.call_context import CallContext
+from dynamo.client.calls.merging import call_merge
+from dynamo.client.calls.responses import (
+    Identical,
+    ValuesResponse,
+)
+from dynamo.client.merge import Merge
+from dynamo.core.base.sort_keys import SortKey
+
+Key = SortKey
+
+
+def single_value(
+    calls: CallContext,
+    key: Key,
+    response: ValuesResponse,
+    merge: Merge,
+    default: Any,
+    maybe_applied: bool,
+) -> Any:
+    """Decode a response's values and merge them into one."""
+    siblings = calls.decode_all(key, response.values)
+    if len(siblings) < 2:
+        return siblings[0] if siblings else default
+    return merge_siblings(calls, key, siblings, response, merge, maybe_applied)
+
+
+def merge_siblings(
+    calls: CallContext,
+    key: Key,
+    siblings: list[Any],
+    response: ValuesResponse,
+    merge: Merge,
+    maybe_applied: bool = False,
+) -> Any:
+    """Resolve siblings into one value, or raise ConflictError."""
+    try:
+        merged = call_merge(merge, siblings)
+    except merges.Undecided:
+        if isinstance(siblings, Identical):
+            return siblings[0]
+        hint = writing.conflict_hint(calls, siblings, merge)
+        raise writing.conflict_error(calls, key, siblings, response, maybe_applied, hint) from None
+    calls.driver.metrics.merges += 1
+    return merged
