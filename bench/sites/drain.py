@@ -86,8 +86,7 @@ def _create_backlog(ring: DistantSites, kv: Client, config: Config, keys: int) -
     value, batch = random.Random(1).randbytes(config.size), max(1, BATCH_BYTES // config.size)
     for numbers in batched(range(keys), batch, strict=False):
         items = dict.fromkeys(map(key_of, numbers), value)
-        if failed := kv.put_many(items, timeout=10).failed:
-            raise next(iter(failed.values()))
+        kv.put_many(items, timeout=10)
     while any(reply["pending"] for reply in status(ring).values()):
         time.sleep(POLL_S)
 

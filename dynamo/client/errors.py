@@ -25,7 +25,7 @@
     │   ├─ WrongRing                     the ring was recreated, or its nodes are in another one
     │   └─ WrongType (TypeError)         a key, value or context has an unsupported type
     ├─ ConflictError                     .key .siblings .context .resolve()
-    ├─ BatchError (ExceptionGroup)       .failed
+    ├─ BatchError (ExceptionGroup)       .failed .results
     ├─ CodecError (ValueError)           .key .codec
     ├─ NotConverged (TimeoutError)       .arcs .nodes
     ├─ NoSuchCall (AttributeError)       a method of other stores; names the alternative
@@ -48,6 +48,7 @@ from typing import TYPE_CHECKING, Any, cast
 if TYPE_CHECKING:
     from datetime import timedelta
 
+    from dynamo.client.calls.results import Results
     from dynamo.client.causality.context import Context
     from dynamo.client.traces import Trace
 
@@ -346,10 +347,19 @@ class ConflictError(DynamoError):
 
 
 class BatchError(DynamoError, ExceptionGroup[Exception]):
-    """Some keys of a batch failed. `failed` maps each of them to its error."""
+    """Some keys of a batch failed. `failed` maps each of them to its error.
+
+    `results` has the outcome for every key, including those that succeeded.
+    """
+
+    failed: dict[Any, Exception]
+    results: Results = cast("Results", None)  # None only when rebuilt from `args`
 
     def __new__(
-        cls, message: str, failed: Mapping[Hashable, Exception] | None = None
+        cls,
+        message: str,
+        failed: Mapping[Hashable, Exception] | None = None,
+        results: Results | None = None,
     ) -> BatchError:
         # An exception group cannot be empty, even when it is rebuilt from `args`.
         members = list(failed.values()) if failed else [DynamoError(message)]
@@ -357,10 +367,15 @@ class BatchError(DynamoError, ExceptionGroup[Exception]):
         self.failed = dict(failed or {})
         return self
 
-    failed: dict[Any, Exception]
-
-    def __init__(self, message: str, failed: Mapping[Hashable, Exception] | None = None) -> None:
+    def __init__(
+        self,
+        message: str,
+        failed: Mapping[Hashable, Exception] | None = None,
+        results: Results | None = None,
+    ) -> None:
         super().__init__(message)
+        if results is not None:
+            self.results = results
         if failed:
             self.maybe_applied = any(getattr(e, "maybe_applied", False) for e in failed.values())
 
@@ -371,7 +386,7 @@ class BatchError(DynamoError, ExceptionGroup[Exception]):
 
     def derive(self, excs: Sequence[Exception]) -> BatchError:  # type: ignore[override]
         chosen = {key: error for key, error in self.failed.items() if error in excs}
-        return BatchError(self.message, chosen)
+        return BatchError(self.message, chosen, self.results)
 
 
 class CodecError(DynamoError, ValueError):

@@ -8,17 +8,13 @@ each client release the parent's resources. The client reconnects on its first c
 from __future__ import annotations
 
 import atexit
-import logging
 import os
 import sys
 import threading
 import warnings
 from collections.abc import Callable
-from functools import partial
 from typing import Any, ClassVar, Protocol
 from weakref import WeakSet
-
-log = logging.getLogger("dynamo.client")
 
 
 class Inherited(Protocol):
@@ -129,14 +125,3 @@ def creation_line() -> str:
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("dynamo"):
         frame = frame.f_back
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"
-
-
-def failure_logger(summary: str) -> Callable[[], None]:
-    """Return a callback that logs unchecked failures and the line that received them."""
-    return partial(_log_unseen, summary, creation_line())
-
-
-def _log_unseen(summary: str, line: str) -> None:
-    log.error(
-        "%s (returned at %s and never checked: inspect .failed, or call .check())", summary, line
-    )

@@ -143,7 +143,7 @@ class DemoRing:
             left = batch
             for _ in range(LOAD_TRIES):
                 # Nodes may be killed meanwhile, and then the last calls to them fail.
-                failed = cities.put_many(left).failed
+                failed = cities.put_many(left, raise_on_error=False).failed
                 left = {key: batch[key] for key in failed}
                 if not left:
                     break
@@ -157,7 +157,7 @@ class DemoRing:
         cities = self.kv.bucket(CITIES)
         equal = 0
         for batch in batches(self.records.cities, LOAD_BATCH):
-            values = cities.get_many(list(batch), r="all", raise_on_error=True).found
+            values = cities.get_many(list(batch), r="all").found
             equal += sum(values.get(key) == city for key, city in batch.items())
         return equal
 

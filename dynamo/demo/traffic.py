@@ -271,7 +271,7 @@ class Traffic:
         lost = []
         for batch in batched(written, BATCH, strict=False):
             part = {self._key(slot): (slot, visit) for slot, visit in batch}
-            values = visits.get_many(list(part), r="all", raise_on_error=True).found
+            values = visits.get_many(list(part), r="all").found
             for key, (slot, visit) in part.items():
                 if not self._known(slot, values.get(key), visit):
                     lost.append(key)

@@ -77,8 +77,11 @@ def test_by_default_each_side_reads_only_keys_with_two_replicas_there_but_writes
     five.cut()
     small, large = (five.ring.client(via=node) for node in ("n1", "n5"))
     assert len(five.by_count[2]) < len(KEYS) / 2
-    assert set(small.get_many(KEYS).failed) == {*five.by_count[0], *five.by_count[1]}
-    assert set(large.get_many(KEYS).failed) == set(five.by_count[2])
+    assert set(small.get_many(KEYS, raise_on_error=False).failed) == {
+        *five.by_count[0],
+        *five.by_count[1],
+    }
+    assert set(large.get_many(KEYS, raise_on_error=False).failed) == set(five.by_count[2])
     for kv in small, large:
         kv.put_many(dict.fromkeys(KEYS, "new"), context=None).check()
 
@@ -106,7 +109,7 @@ def test_a_key_is_not_reported_missing_without_a_replica(five):
     for read in (*reads, lambda key: kv.modify(key, append("jam"))):
         with pytest.raises(dynamo.QuorumUnavailable):
             read(five.none)
-    assert five.none in kv.get_many([five.none]).failed
+    assert five.none in kv.get_many([five.none], raise_on_error=False).failed
 
 
 def test_a_lone_fallback_node_returns_its_value_but_not_its_tombstone(five):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import gc
 import pickle
 from typing import Any
 
@@ -41,6 +40,7 @@ def test_batch_reports_failed_changes_and_applies_the_rest() -> None:
     with pytest.raises(dynamo.BatchError) as caught, changes:
         pass
     assert list(caught.value.failed) == ["worse", "bad"]
+    assert list(caught.value.results.found) == ["good"]
     assert kv["good"] == 1
 
 
@@ -111,70 +111,69 @@ def test_set_with_an_unhashable_element_raises_codec_error() -> None:
         _ = kv.set("odd").value
 
 
-def test_unchecked_batch_failures_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+BULK_CALLS = {
+    "get_many": lambda kv, **options: kv.get_many(["good", "bad"], **options),
+    "put_many": lambda kv, **options: kv.put_many({"good": 1, "bad": 2}, **options),
+    "delete_many": lambda kv, **options: kv.delete_many(["good", "bad"], **options),
+}
+
+
+def run_with_a_failing_key(call: Any, is_async: bool, **options: Any) -> Any:
+    async def run() -> Any:
+        async with FakeAsyncClient() as kv:
+            await kv.put("good", 1)
+            kv.fail("bad", dynamo.DiskFull, times=None)
+            return await call(kv, **options)
+
+    if is_async:
+        return asyncio.run(run())
     kv = FakeClient()
+    kv["good"] = 1
     kv.fail("bad", dynamo.DiskFull, times=None)
-    items = {"good": 1, "bad": 2}
-
-    def logged() -> list[str]:
-        gc.collect()
-        lines = [f"{each.name} {each.levelname} {each.getMessage()}" for each in caplog.records]
-        caplog.clear()
-        return lines
-
-    kv.put_many(items)
-    (line,) = logged()
-    assert line.startswith("dynamo.client ERROR 1 of 2 keys failed, the first with: write to 'bad'")
-    assert f"{__file__}:" in line
-    assert kv.get_many(items).found == {"good": 1}  # using only `found` does not count as checking
-    assert len(logged()) == 1
-
-    async def story() -> None:
-        async with FakeAsyncClient() as other:
-            other.fail("bad", dynamo.DiskFull, times=None)
-            await other.delete_many(items)
-
-    asyncio.run(story())
-    assert len(logged()) == 1
-    pickle.loads(pickle.dumps(kv.put_many(items)))  # the unpickled copy is never checked
-    assert len(logged()) == 1
+    return call(kv, **options)
 
 
-def checked(results: dynamo.Results) -> None:
-    with pytest.raises(dynamo.BatchError):
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("options", [{}, {"raise_on_error": True}])
+@pytest.mark.parametrize("name", BULK_CALLS)
+def test_bulk_call_raises_with_its_partial_results(name: str, options: Any, is_async: bool) -> None:
+    with pytest.raises(dynamo.BatchError) as caught:
+        run_with_a_failing_key(BULK_CALLS[name], is_async, **options)
+    error = caught.value
+    part = error.subgroup(dynamo.DiskFull)
+    for each in error, copy.copy(error), pickle.loads(pickle.dumps(error)), part:
+        assert list(each.results.found) == ["good"]
+        assert type(each.results.failed["bad"]) is type(each.failed["bad"]) is dynamo.DiskFull
+    assert str(dynamo.BatchError(*error.args)) == str(error)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("name", BULK_CALLS)
+def test_bulk_call_returns_its_failures_on_request(name: str, is_async: bool) -> None:
+    results = run_with_a_failing_key(BULK_CALLS[name], is_async, raise_on_error=False)
+    assert (list(results.found), list(results.failed)) == (["good"], ["bad"])
+    with pytest.raises(dynamo.BatchError) as caught:
         results.check()
+    assert caught.value.results is results
 
 
-@pytest.mark.parametrize(
-    "look",
-    [
-        lambda results: results.failed,
-        repr,
-        checked,
-        pickle.dumps,
-        lambda results: copy.copy(results).failed,
-    ],
-)
-def test_checked_batch_failures_are_not_logged(look: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_get_many_raises_for_siblings_unless_they_are_merged() -> None:
     kv = FakeClient()
-    kv.fail("bad", dynamo.DiskFull, times=None)
-    look(kv.put_many({"good": 1, "bad": 2}))
-    kv.put_many({"good": 1})
-    with pytest.raises(dynamo.BatchError):
-        kv.put_many({"bad": 2}, raise_on_error=True)
-    with pytest.raises(dynamo.BatchError), kv.batch() as changes:
-        changes.put("bad", 1)
-    del changes
-    gc.collect()
-    assert caplog.records == []
+    kv["one"] = 1
+    kv.conflict("both", 2, 3)
+    with pytest.raises(dynamo.BatchError) as caught:
+        kv.get_many(["one", "both", "none"])
+    results = caught.value.results
+    assert (results.found, results.missing) == ({"one": 1}, ["none"])
+    assert type(results.failed["both"]) is dynamo.ConflictError
+    assert kv.get_many(["one", "both"], merge=max).found == {"one": 1, "both": 3}
 
 
-def test_a_scan_that_meets_failures_does_not_log_them(caplog: pytest.LogCaptureFixture) -> None:
-    with dynamo.sim.Ring(nodes=5) as ring:
-        kv = ring.client()
-        kv.put_many({f"k{i}": i for i in range(50)}).check()
-        ring.wait_converged()
-        ring.partition({"n1"}, {"n2", "n3", "n4", "n5"})
-        assert len(list(kv.scan())) == 50
-        gc.collect()
-    assert [each for each in caplog.records if each.levelname == "ERROR"] == []
+@pytest.mark.parametrize("options", [{}, {"raise_on_error": False}])
+def test_put_many_sends_nothing_if_a_key_or_value_is_invalid(options: Any) -> None:
+    kv = FakeClient()
+    with pytest.raises(dynamo.CodecError):
+        kv.put_many({"a": 1, "b": object()}, **options)
+    with pytest.raises(dynamo.KeyInvalid):
+        kv.put_many({"a": 1, "": 2}, **options)
+    assert "a" not in kv

@@ -95,7 +95,7 @@ def test_beyond_the_budget_a_write_warns_or_is_refused() -> None:
         kv.get_many(KEYS).check()
         write_elsewhere(other, "theirs")
         strict = kv.with_options(on_context_lost="raise")
-        results = strict.put_many(dict.fromkeys(KEYS, "mine"))
+        results = strict.put_many(dict.fromkeys(KEYS, "mine"), raise_on_error=False)
         assert {type(error) for error in results.failed.values()} == {dynamo.ContextLost}
         assert outcomes(other, results.failed) == {("theirs",)}
         assert outcomes(other, results.found) == {("mine", "theirs")}

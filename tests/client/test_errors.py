@@ -41,7 +41,7 @@ def test_a_value_larger_than_the_send_queue_is_too_large(connected):
     with SocketFakeRing() as ring, dynamo.connect(ring.url, timeout=10) as kv:
         if connected:
             kv.ping()
-        results = kv.put_many({"a": 1, "huge": bytes(70_000_000), "b": 2})
+        results = kv.put_many({"a": 1, "huge": bytes(70_000_000), "b": 2}, raise_on_error=False)
         assert {key: type(x) for key, x in results.failed.items()} == {"huge": dynamo.ValueTooLarge}
 
 

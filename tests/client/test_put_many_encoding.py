@@ -47,5 +47,5 @@ def test_a_value_that_cannot_be_encoded_fails_only_its_own_key() -> None:
 
 
 def test_an_invalid_option_fails_every_key() -> None:
-    failed = FakeClient().put_many({"a": 1, "b": 2}, w="most").failed
+    failed = FakeClient().put_many({"a": 1, "b": 2}, w="most", raise_on_error=False).failed
     assert [type(error) for error in failed.values()] == [ConfigurationError] * 2

@@ -80,7 +80,7 @@ def test_unreachable_version_is_awaited_and_then_raises_stale_read() -> None:
                 read("k")
         with pytest.raises(dynamo.StaleRead):
             there.modify("k", str.upper)
-        assert type(there.get_many(["k"]).failed["k"]) is dynamo.StaleRead
+        assert type(there.get_many(["k"], raise_on_error=False).failed["k"]) is dynamo.StaleRead
         assert there.get("other") is None
 
         ring.heal()

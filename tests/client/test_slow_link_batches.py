@@ -153,7 +153,7 @@ def test_flows_that_read_and_then_write_large_values_are_paced(ring):
 def test_a_write_that_has_timed_out_is_not_repeated(ring, monkeypatch):
     kv, items = ring.client(), values_of([20_000] * 200)
     ops = submitted(kv, monkeypatch)
-    results = kv.put_many(items, progress=lambda done: limit(ring, kv, 1))
+    results = kv.put_many(items, progress=lambda done: limit(ring, kv, 1), raise_on_error=False)
     assert results.failed
     assert all(error.maybe_applied for error in results.failed.values())
     assert len([op for op in ops if op.kind is m.Put]) == len(items)
@@ -161,7 +161,7 @@ def test_a_write_that_has_timed_out_is_not_repeated(ring, monkeypatch):
 
 def test_a_value_that_is_too_large_for_the_link_fails_alone(ring):
     items = stored(ring, [*LARGE, 400_000, *LARGE])
-    assert list(slow_client(ring).get_many(items).failed) == ["k0020"]
+    assert list(slow_client(ring).get_many(items, raise_on_error=False).failed) == ["k0020"]
 
 
 @pytest.mark.parametrize("call", ["get_many", "put_many"])
@@ -169,7 +169,7 @@ def test_a_deadline_block_limits_the_waiting_and_the_repeats(ring, call):
     items = stored(ring, SMALL + LARGE * 3)
     kv, began = slow_client(ring), ring.now
     with dynamo.deadline(2):
-        results = getattr(kv, call)(items)
+        results = getattr(kv, call)(items, raise_on_error=False)
     assert ring.now - began < 2.01
     assert {error.timeout for error in results.failed.values()} == {True}
 
@@ -183,7 +183,7 @@ def test_an_outage_does_not_cost_one_timeout_per_key(ring, call, nodes, fault):
     for name in nodes:
         getattr(ring, fault)(name)
     began = ring.now
-    assert len(getattr(kv, call)(items).failed) == len(items)
+    assert len(getattr(kv, call)(items, raise_on_error=False).failed) == len(items)
     assert ring.now - began < 3.5
 
 
@@ -196,7 +196,7 @@ def test_an_outage_during_a_call_does_not_cost_one_timeout_per_key(ring, paused)
             ring.pause(name)
 
     began = ring.now
-    assert kv.get_many(items, progress=pause).failed
+    assert kv.get_many(items, progress=pause, raise_on_error=False).failed
     assert ring.now - began < 12
 
 
@@ -207,7 +207,7 @@ def test_a_node_that_responds_without_a_ring_does_not_prolong_a_call():
         ring.start("n4")
         kv, items, began = ring.client(via="n4"), values_of([100] * 100), ring.now
         with dynamo.deadline(30):
-            assert len(kv.get_many(items).failed) == len(items)
+            assert len(kv.get_many(items, raise_on_error=False).failed) == len(items)
         assert ring.now - began < 3.5
 
 

@@ -46,7 +46,9 @@ def test_short_call_times_out_while_another_thread_polls_for_a_long_one() -> Non
         took.append(time.monotonic() - began)
 
     with SocketFakeRing(answer=silent) as fake, dynamo.connect(fake.url, wait=5) as kv:
-        long = threading.Thread(target=lambda: kv.get_many(["long"], timeout=6))
+        long = threading.Thread(
+            target=lambda: kv.get_many(["long"], timeout=6, raise_on_error=False)
+        )
         long.start()
         assert until(lambda: bool(fake.frames), 10)
         time.sleep(0.3)  # past the hedged read, after which the leader has no early timer
@@ -79,7 +81,9 @@ def test_client_closed_during_a_batch_reports_every_key() -> None:
             seen.append(done)
             kv.close()
 
-        results = kv.put_many({f"k{i}": i for i in range(2_000)}, progress=stop)
+        results = kv.put_many(
+            {f"k{i}": i for i in range(2_000)}, progress=stop, raise_on_error=False
+        )
         assert seen
         assert len(results.found) + len(results.failed) == 2_000
         assert results.found

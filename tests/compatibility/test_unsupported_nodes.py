@@ -83,7 +83,9 @@ def test_a_client_reads_an_old_ring_but_sends_it_no_write(old_ring: Any, release
                 assert "upgrade-notes#older-rings" in str(raised.value)
                 assert kv["k"] == 1
     with old_ring.client(timeout=20) as kv:
-        failed = kv.put_many({f"new{number}": 2 for number in range(50)}).failed
+        failed = kv.put_many(
+            {f"new{number}": 2 for number in range(50)}, raise_on_error=False
+        ).failed
         assert [type(error) for error in failed.values()] == [dynamo.ConfigurationError] * 50
     stored = "print([(x.key, x.value) for x in kv.scan()])"
     assert run(release, old_ring.url, stored) == "[('k', 1)]"

@@ -117,17 +117,25 @@ class BothSides:
         return Sides(lambda: self.kv.setdefault(KEY, self.value), self.call.setdefault(self.value))
 
     def get_many(self):
-        return Sides(lambda: _only_result(self.kv.get_many([KEY])), self.call.get())
+        return Sides(
+            lambda: _only_result(self.kv.get_many([KEY], raise_on_error=False)), self.call.get()
+        )
 
     def put_many(self):
         def put_many():
-            return _only_result(self.kv.put_many({KEY: self.value}, ttl=self.time_to_live))
+            return _only_result(
+                self.kv.put_many({KEY: self.value}, ttl=self.time_to_live, raise_on_error=False)
+            )
 
         return Sides(put_many, self.call.put(*self.arguments), siblings_of)
 
     def delete_many(self):
         expected = self.call.put(None)
-        return Sides(lambda: _only_result(self.kv.delete_many([KEY])), expected, siblings_of)
+        return Sides(
+            lambda: _only_result(self.kv.delete_many([KEY], raise_on_error=False)),
+            expected,
+            siblings_of,
+        )
 
     def add_element(self):
         handle, element = self.kv.set(KEY, ttl=self.time_to_live), self.value[0] % 3

@@ -165,7 +165,7 @@ class PythonCaller(Caller):
             self.record(key, scope=Scope.ALL)
 
     async def get_many_then_put_many(self, _: str) -> None:
-        results = await self.call(self.kv.get_many, self.round.keys)
+        results = await self.call(self.kv.get_many, self.round.keys, raise_on_error=False)
         values = {key: as_texts([results.found.get(key)]) for key in self.round.keys}
         for key, error in results.failed.items():
             if not isinstance(error, dynamo.ConflictError):

@@ -66,7 +66,7 @@ class RequestPath:
     def put(self, kv: Any, value: object, **options: Any) -> set[type[Exception]]:
         """Write the value to all KEYS. Return the types of the errors."""
         if self.name in FOR_MANY_KEYS:
-            failed = kv.put_many(dict.fromkeys(KEYS, value), **options).failed
+            failed = kv.put_many(dict.fromkeys(KEYS, value), raise_on_error=False, **options).failed
             return {type(error) for error in failed.values()}
         outcomes = [_outcome(kv.put, key, value, **options) for key in KEYS]
         return {outcome for outcome in outcomes if isinstance(outcome, type)}
@@ -75,7 +75,7 @@ class RequestPath:
         """Read all KEYS. Return the distinct outcomes: values, None and the types of errors."""
         if self.name not in FOR_MANY_KEYS:
             return {_outcome(kv.get, key, **options) for key in KEYS}
-        results = kv.get_many(KEYS, **options)
+        results = kv.get_many(KEYS, raise_on_error=False, **options)
         outcomes = results.found | {key: type(error) for key, error in results.failed.items()}
         return {outcomes.get(key) for key in KEYS}
 

@@ -354,7 +354,7 @@ def test_a_wiped_and_isolated_site_raises_errors_instead_of_reporting_missing_ke
             ring.start(name)
         ring.advance(5)
         for kv in us, ring.client(site="us", always_available=True), ring.client(via="n4"):
-            assert not kv.get_many(DATA).missing
+            assert not kv.get_many(DATA, raise_on_error=False).missing
             with pytest.raises(dynamo.DynamoError):
                 scanned(kv)
             with pytest.raises(dynamo.DynamoError):

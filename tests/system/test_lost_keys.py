@@ -34,7 +34,7 @@ def damage(data, engine):
 
 def missing(ring):
     with ring.client(timeout=30) as kv:
-        return len(kv.get_many(list(KEYS)).missing)
+        return len(kv.get_many(list(KEYS), raise_on_error=False).missing)
 
 
 def replace_disks(ring, *names):

@@ -128,7 +128,7 @@ def test_connection_of_a_vanished_client_is_closed(machines: Machines) -> None:
         return len(done.stdout.splitlines())
 
     assert client(0, "for i in range(16): kv[str(i)] = b'x' * 900_000").wait() == 0
-    reader = client(4, "while True: kv.get_many(map(str, range(16)))")
+    reader = client(4, "while True: kv.get_many(map(str, range(16)), raise_on_error=False)")
     try:
         assert until(lambda: connections() > 0, 60)
         time.sleep(3)  # let responses be in flight when the link goes down

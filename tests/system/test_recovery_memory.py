@@ -135,16 +135,19 @@ def run_stages(recovery: Recovery, kv) -> None:
     ring = recovery.ring
 
     def verify(keys: list[str]):
-        result = kv.get_many(keys)
+        result = kv.get_many(keys, raise_on_error=False)
         assert all(result.found.get(x) == value_of(x) for x in keys if x not in result.failed)
         return result
 
     with recovery.stage("serving"):
-        in_batches(KEYS, lambda keys: kv.put_many({key: value_of(key) for key in keys}))
+        in_batches(
+            KEYS,
+            lambda keys: kv.put_many({key: value_of(key) for key in keys}, raise_on_error=False),
+        )
         in_batches(KEYS[::4], verify)
         ring.wait_converged(WAIT_S)
         recovery.command("backup", str(recovery.folder / "saved"))
-        in_batches(DELETED, kv.delete_many)
+        in_batches(DELETED, lambda keys: kv.delete_many(keys, raise_on_error=False))
         recovery.wait_for_rows(len(KEPT))
     recovery.restore("n1")
     with recovery.stage("restore one node"):
@@ -160,7 +163,7 @@ def run_stages(recovery: Recovery, kv) -> None:
     ring.kill("n4")
     with recovery.stage("remove a node, and delete all keys"):
         ring.remove("n4", timeout=WAIT_S)
-        in_batches(KEYS, kv.delete_many)
+        in_batches(KEYS, lambda keys: kv.delete_many(keys, raise_on_error=False))
         recovery.wait_for_rows(0)
     with recovery.stage("bring it back, and purge its quarantine"):
         ring.start("n4")

@@ -158,7 +158,9 @@ def test_open_scans_watches_and_sessions_raise_and_new_ones_work(site: Site) -> 
             for view in from_token, in_session, pickle.loads(pickled):
                 assert_names_the_cause(dynamo.WrongRing, lambda: view.put("other", 1))  # noqa: B023
                 assert_names_the_cause(dynamo.WrongRing, lambda: view.get("cart"))  # noqa: B023
-                assert isinstance(view.get_many(["cart"]).failed["cart"], dynamo.WrongRing)
+                assert isinstance(
+                    view.get_many(["cart"], raise_on_error=False).failed["cart"], dynamo.WrongRing
+                )
         assert list(kv.scan()) == []
         in_session.with_session(dynamo.Session())["cart"] = "new"
         assert next(kv.watch("cart")).value == "new"
@@ -168,7 +170,9 @@ def test_batches_do_not_continue_on_the_new_ring(site: Site) -> None:
     site.create()
     items = dict.fromkeys(map(str, range(1_000)), 1)
     with dynamo.connect(site.url, timeout=10) as kv:
-        results = kv.put_many(items, progress=lambda done: done == 100 and site.create())
+        results = kv.put_many(
+            items, progress=lambda done: done == 100 and site.create(), raise_on_error=False
+        )
         assert {type(error) for error in results.failed.values()} == {dynamo.WrongRing}
         assert list(kv.scan()) == []
         kv.put_many(items, raise_on_error=True)

@@ -30,6 +30,7 @@ def test_all_cities_load_through_two_kills_with_application_retries() -> None:
             for _ in range(30):
                 failed = loader.put_many(
                     {key: cities[key] for key in pending},
+                    raise_on_error=False,
                     progress=lambda _, victims=victims: victims and ring.kill(victims.pop()),
                 ).failed
                 unknown += sum(error.maybe_applied for error in failed.values())

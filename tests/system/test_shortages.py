@@ -159,7 +159,7 @@ def own_data_reaches_the_reserve(ring: ShortageProcessRing) -> None:
     def is_refused(size: int, count: int) -> bool:
         values = {f"{len(sent) + number}": os.urandom(size) for number in range(count)}
         sent.extend(values)
-        acknowledged = bucket.put_many(values, pw="quorum").found
+        acknowledged = bucket.put_many(values, pw="quorum", raise_on_error=False).found
         stored.update({key: values[key] for key in acknowledged})
         return not acknowledged
 

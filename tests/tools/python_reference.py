@@ -44,8 +44,8 @@ setting of the client, then that of the bucket, then that of the ring.
 * `if_match`: the version that the key must still have; see [`Bucket.put`](#bucketput).
 * `merge`: a [merge function](#merge-functions) for siblings.
 * `explain`: whether the result's `trace` lists each step of the request.
-* `raise_on_error`: whether a batch raises `BatchError` if a key fails, instead of only listing it
-  in `failed`.
+* `raise_on_error`: with `False`, a batch lists the keys that fail in `failed` of its result,
+  instead of raising `BatchError`.
 * `progress`: a function that is called periodically: by a batch with the number of completed keys,
   and by the admin client with a `ProgressReport`.
 

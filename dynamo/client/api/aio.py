@@ -42,7 +42,6 @@ from dynamo.client.drivers.asyncio_driver import AsyncioDriver
 from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds, resolve, take_codec
-from dynamo.client.origin import failure_logger
 from dynamo.client.protocol.op import Op, StartupOp
 from dynamo.client.protocol.params import RingParams
 from dynamo.core.base import messages as m
@@ -369,17 +368,17 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
-        raise_on_error: bool = False,
+        raise_on_error: bool = True,
         progress: Progress | None = None,
     ) -> Results:
         """Read many keys concurrently, not atomically. Each has its own result and timeout.
 
-        `progress` is called periodically with the number of completed keys.
+        Raises BatchError, with the partial `.results`, if a key fails or has siblings that are not
+        merged. `progress` is called periodically with the number of completed keys.
         """
         options = ReadArgs(r, pr, sloppy, timeout, sites)
         flow = operations.get_many(self._calls, keys, options, merge, raise_on_error, progress)
-        results = await self._driver.run_batch(flow)
-        return results._for_caller(failure_logger)
+        return await self._driver.run_batch(flow)
 
     async def put_many(
         self,
@@ -393,14 +392,17 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         durable: bool | None = None,
         ttl: Seconds | None = None,
         timeout: Seconds | None = None,
-        raise_on_error: bool = False,
+        raise_on_error: bool | None = None,
         progress: Progress | None = None,
     ) -> Results:
-        """Store many keys concurrently, not atomically. Each has its own result and timeout."""
+        """Store many keys concurrently, not atomically. Each has its own result and timeout.
+
+        Raises BatchError, with the partial `.results`, if a key fails. An invalid key or value
+        raises its own error before anything is sent; with `raise_on_error=True`, it fails alone.
+        """
         options = WriteArgs(w, pw, sloppy, durable, ttl, timeout, sites)
         flow = operations.put_many(self._calls, items, context, options, raise_on_error, progress)
-        results = await self._driver.run_batch(flow)
-        return results._for_caller(failure_logger)
+        return await self._driver.run_batch(flow)
 
     async def delete_many(
         self,
@@ -410,14 +412,16 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         sites: Level | None = None,
         durable: bool | None = None,
         timeout: Seconds | None = None,
-        raise_on_error: bool = False,
+        raise_on_error: bool = True,
         progress: Progress | None = None,
     ) -> Results:
-        """Delete many keys concurrently, not atomically. Each has its own result and timeout."""
+        """Delete many keys concurrently, not atomically. Each has its own result and timeout.
+
+        Raises BatchError, with the partial `.results`, if a key fails.
+        """
         options = WriteArgs(w=w, durable=durable, timeout=timeout, sites=sites)
         flow = operations.delete_many(self._calls, keys, options, raise_on_error, progress)
-        results = await self._driver.run_batch(flow)
-        return results._for_caller(failure_logger)
+        return await self._driver.run_batch(flow)
 
     async def delete_all(
         self,

@@ -278,11 +278,11 @@ def _overwrite_with_expiry(
 def _batch(
     calls: CallContext,
     flows: Iterable[tuple[Key, Flow[Any]]],
-    raise_on_error: bool,
+    raise_on_error: bool | None,
     progress: Progress | None,
 ) -> BatchFlow:
     """Run one flow per key. If the client switches rings, all remaining keys fail."""
-    flow = batch(flows, bool(raise_on_error), calls.pacing(), progress)
+    flow = batch(flows, raise_on_error is None or bool(raise_on_error), calls.pacing(), progress)
     return Binding("batch").apply(flow, interrupt=False)
 
 
@@ -307,10 +307,10 @@ def put_many(
     items: Mapping[Key, Any],
     context: Context | Auto | None,
     options: WriteArgs,
-    raise_on_error: bool = False,
+    raise_on_error: bool | None = False,
     progress: Progress | None = None,
 ) -> BatchFlow:
-    """Store values concurrently."""
+    """Store values concurrently. If `raise_on_error` is None, it both validates and raises."""
     if not isinstance(items, Mapping):
         raise WrongType(f"put_many takes a mapping, not {type(items).__name__}")
     encoded: dict[Key, tuple[bytes, bytes]] = {}  # the first BATCH_BYTES, to encode them only once

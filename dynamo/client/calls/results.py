@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -11,8 +10,6 @@ from dynamo.client.calls.responses import Identical
 from dynamo.client.causality.context import Context
 from dynamo.client.errors import BatchError, ConflictError, LocalFunction, portable
 from dynamo.client.traces import Trace
-
-LogFailures = Callable[[], None]
 
 
 def etag_of(context: bytes, stamps: list[float]) -> str:
@@ -217,28 +214,6 @@ class Written:
         return f"<Written by {', '.join(self.acked_by)}{beside}>"
 
 
-class _UncheckedFailures:
-    """Logs a batch's failures if its results are discarded without being inspected.
-
-    Only results with failures get this finalizer, because Python ignores Ctrl-C inside one.
-    """
-
-    __slots__ = ("log",)
-
-    def __init__(self, log: LogFailures) -> None:
-        self.log: LogFailures | None = log
-
-    def mark_checked(self) -> LogFailures | None:
-        """Disable the log message, and return its callback for use by a copy."""
-        log, self.log = self.log, None
-        return log
-
-    def __del__(self) -> None:
-        if self.log is not None:
-            with suppress(Exception):  # modules may already be torn down at exit
-                self.log()
-
-
 class Results:
     """The outcome of a batch for each key. A batch is not atomic.
 
@@ -246,52 +221,23 @@ class Results:
     keys without a value. `failed` maps keys to exceptions.
     """
 
-    __slots__ = ("_failed", "_unchecked", "found", "missing")
+    __slots__ = ("failed", "found", "missing")
 
     def __init__(self) -> None:
         self.found: dict[Any, Any] = {}
         self.missing: list[Any] = []
-        self._failed: dict[Any, Exception] = {}
-        self._unchecked: _UncheckedFailures | None = None
-
-    @property
-    def failed(self) -> dict[Any, Exception]:
-        if self._unchecked is not None:
-            self._unchecked.mark_checked()
-        return self._failed
-
-    @failed.setter
-    def failed(self, failed: dict[Any, Exception]) -> None:
-        self._failed = failed
+        self.failed: dict[Any, Exception] = {}
 
     def check(self) -> None:
         """Raise BatchError if any key failed."""
         if self.failed:
-            raise BatchError(self._summary(), self.failed)
-
-    def _summary(self) -> str:
-        total = len(self.found) + len(self.missing) + len(self._failed)
-        first = next(iter(self._failed.values()))
-        return f"{len(self._failed):,} of {total:,} keys failed, the first with: {first}"
-
-    def _for_caller(self, logger: Callable[[str], LogFailures]) -> Results:
-        """Return the results for the caller, set up to log failures that are never inspected.
-
-        This is a new object because the errors' tracebacks keep the original alive.
-        """
-        if not self._failed:
-            return self
-        parts = self.found, self.missing, self._failed
-        return _results(type(self), *parts, logger(self._summary()))
+            total = len(self.found) + len(self.missing) + len(self.failed)
+            first = next(iter(self.failed.values()))
+            summary = f"{len(self.failed):,} of {total:,} keys failed, the first with: {first}"
+            raise BatchError(summary, self.failed, self)
 
     def __reduce__(self) -> Any:
-        # The copy takes over the logging.
-        logger = None if self._unchecked is None else self._unchecked.mark_checked()
-        return _results, (type(self), self.found, self.missing, portable(self._failed), logger)
-
-    def __copy__(self) -> Results:
-        logger = None if self._unchecked is None else self._unchecked.mark_checked()
-        return _results(type(self), self.found, self.missing, self._failed, logger)
+        return _results, (type(self), self.found, self.missing, portable(self.failed))
 
     if not TYPE_CHECKING:  # type checkers should still report indexing
         __iter__ = None  # otherwise Python would iterate with `__getitem__`
@@ -314,10 +260,8 @@ def _results(
     values: dict[Any, Any],
     missing: list[Any],
     failed: dict[Any, Exception],
-    logger: LogFailures | None,
+    _logger: object = None,  # in the pickles of 0.10.0
 ) -> Results:
     results = kind()
     results.found, results.missing, results.failed = values, missing, failed
-    if logger is not None:
-        results._unchecked = _UncheckedFailures(logger)
     return results
