@@ -6,6 +6,7 @@ The same tests run on `FakeClient` and on a simulated ring.
 from __future__ import annotations
 
 import asyncio
+import operator
 from collections.abc import Iterator
 from typing import Any
 
@@ -297,13 +298,68 @@ def test_a_flag_is_true_only_while_it_is_enabled(kv: dynamo.Client) -> None:
     assert not beta
 
 
-def test_other_handles_stay_true_and_warn_at_the_line_that_tests_them(kv: dynamo.Client) -> None:
-    kinds = ("counter", "set", "register", "map")
-    handles = [getattr(kv, kind)("k") for kind in kinds]
-    handles += [getattr(FakeAsyncClient(), kind)("k") for kind in (*kinds, "flag")]
+KINDS = ("counter", "set", "register", "map", "flag")
+COMPARISONS = [
+    operator.eq,
+    operator.ne,
+    operator.lt,
+    operator.ge,
+    lambda handle, value: value == handle,
+    lambda handle, value: handle in [value],
+    lambda handle, value: handle in {value},
+]
+
+
+def handles_of_every_kind() -> list[Any]:
+    kv = FakeClient()
+    handles = [getattr(each, kind)("k") for each in (kv, FakeAsyncClient()) for kind in KINDS]
     with kv.map("k") as fields:
-        handles += [fields, *(getattr(fields, kind)("f") for kind in (*kinds, "flag"))]
-    for handle in handles:
-        with pytest.warns(RuntimeWarning, match=r"\.value") as caught:
-            assert handle
-        assert [warning.filename for warning in caught] == [__file__]
+        for parent in fields, fields.map("inner"):
+            handles += [parent, *(getattr(parent, kind)("f") for kind in KINDS)]
+    return handles
+
+
+def test_other_handles_have_no_truth_value() -> None:
+    for handle in handles_of_every_kind():
+        if type(handle) is not type(FakeClient().flag("k")):
+            with pytest.raises(dynamo.WrongType, match=r"\.value"):
+                bool(handle)
+
+
+@pytest.mark.parametrize("compare", COMPARISONS)
+@pytest.mark.parametrize("value", [0, False, None, "admin", frozenset()])
+def test_a_handle_cannot_be_compared_with_a_value(compare: Any, value: Any) -> None:
+    for handle in handles_of_every_kind():
+        with pytest.raises(TypeError):
+            compare(handle, value)
+
+
+def test_two_handles_cannot_be_compared() -> None:
+    kv = FakeClient()
+    with pytest.raises(dynamo.WrongType):
+        operator.eq(kv.counter("a"), kv.counter("b"))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_value_that_was_not_awaited_cannot_be_tested(kind: str) -> None:
+    value = getattr(FakeAsyncClient(), kind)("k").value
+    for test in bool, lambda value: value == 0, lambda value: value != 0:
+        with pytest.raises(dynamo.WrongType, match="await"):
+            test(value)
+    assert not asyncio.run(value)
+
+
+def test_a_value_can_be_awaited_like_any_coroutine() -> None:
+    async def main(kv: dynamo.AsyncClient) -> None:
+        hits = kv.counter("hits")
+        await hits.increment(3)
+        assert await asyncio.gather(hits.value, hits.value) == [3, 3]
+        assert await asyncio.wait_for(hits.value, 5) == await asyncio.create_task(hits.value) == 3
+        cancelled = asyncio.create_task(hits.value)
+        await asyncio.sleep(0)
+        cancelled.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await cancelled
+
+    with Ring(nodes=3) as ring:
+        ring.run_async(main)

@@ -7,9 +7,10 @@ result of an update. With the asyncio client, both are awaitable.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Hashable
+from collections.abc import Coroutine, Generator, Hashable
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, ClassVar
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
 from dynamo.client.calls import crdt_hints as hints
 from dynamo.client.calls.call_context import WriteArgs
@@ -36,6 +37,33 @@ from dynamo.core.values import crdt as cv
 type Awaited[T] = Coroutine[Any, Any, T]
 
 
+class _PendingValue(Coroutine[Any, Any, Any]):
+    """The `value` of an asyncio handle. A plain coroutine would be true if it is not awaited."""
+
+    __slots__ = ("_read",)
+
+    def __init__(self, read: Awaited[Any]) -> None:
+        self._read = read
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._read.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._read.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._read.throw(*error)
+
+    def close(self) -> None:
+        self._read.close()
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise WrongType("the value has not been read yet", hint="Use `await handle.value`")
+
+    __bool__ = __eq__ = __ne__ = _refuse
+    __hash__ = object.__hash__  # `asyncio.gather` puts its arguments into a dict
+
+
 class _Wire:
     """Sends a handle's requests. With asyncio, `put` and `get` return awaitables.
 
@@ -59,7 +87,8 @@ class _Wire:
         return self._view._driver.run(flow)
 
     def get(self) -> Any:
-        return self._view._driver.run(value(self._view._calls, self._key, self._kind))
+        result = self._view._driver.run(value(self._view._calls, self._key, self._kind))
+        return _PendingValue(result) if isinstance(result, CoroutineType) else result
 
     def contains(self, element: Hashable) -> bool:
         is_member: bool = self._view._driver.run(contains(self._view._calls, self._key, element))

@@ -9,7 +9,6 @@ a concurrent addition survives.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from typing import Any
@@ -46,18 +45,7 @@ _OTHER_NUMBERS = [
 CHANGES_PER_MS = 100
 
 
-class _AlwaysTrue(hints.UsageHints):
-    """A handle that warns when it is tested for truth, because the test does not read its value."""
-
-    __slots__ = ()
-
-    def __bool__(self) -> bool:
-        text = f"dynamo: this CRDT handle is always true, whatever its value. {self._how_to_read()}"
-        warnings.warn(text, RuntimeWarning, stacklevel=2)
-        return True
-
-
-class CrdtChanges[R](_AlwaysTrue):
+class CrdtChanges[R](hints.UsageHints):
     """Operations on the value at `path` within a key. Each passes its changes to `put`."""
 
     __slots__ = ("_path", "_put")
@@ -131,7 +119,7 @@ class FlagChanges[R](CrdtChanges[R]):
         return self._put([[self._path, cv.REMOVE, None]])
 
 
-class MapChanges(hints.NotACollection, _AlwaysTrue):
+class MapChanges(hints.NotACollection):
     """The fields of a map inside its block. Nothing is sent before the block ends."""
 
     __slots__ = ("_path", "_put")

@@ -20,8 +20,18 @@ MAP = (
 FIELDS = "Select a field with counter(name), set(name), register(name), flag(name) or map(name)"
 
 
+def refuse(operation: str) -> Any:
+    """Return a special method that raises WrongType."""
+
+    def method(handle: UsageHints, *_: object) -> NoReturn:
+        text = f"the handle of a {handle._NOUN} does not support {operation}"
+        raise WrongType(text, hint=handle._usage())
+
+    return method
+
+
 class UsageHints:
-    """A mixin that explains unknown attributes. Type checkers still report them."""
+    """A mixin that explains unknown attributes, and refuses tests that would ignore the value."""
 
     __slots__ = ()
 
@@ -34,20 +44,13 @@ class UsageHints:
     def _usage(self) -> str:
         return f"{self._HOW_TO_CHANGE}. {self._how_to_read()}"
 
-    if not TYPE_CHECKING:
+    if not TYPE_CHECKING:  # type checkers should still report unknown attributes
+        __bool__ = refuse("truth testing")
+        __eq__ = __ne__ = __lt__ = __le__ = __gt__ = __ge__ = refuse("comparison")
+        __hash__ = refuse("hashing")  # otherwise `handle in {"a", "b"}` would always be false
 
         def __getattr__(self, name: str) -> Any:
             raise NoSuchCall(f"a {self._NOUN} has no {name!r}. {self._usage()}")
-
-
-def refuse(operation: str) -> Any:
-    """Return a special method that raises WrongType."""
-
-    def method(handle: UsageHints, *_: object) -> NoReturn:
-        text = f"the handle of a {handle._NOUN} does not support {operation}"
-        raise WrongType(text, hint=handle._usage())
-
-    return method
 
 
 class NotACollection(UsageHints):
@@ -71,4 +74,3 @@ class NotANumber(UsageHints):
     if not TYPE_CHECKING:
         __int__ = refuse("int()")
         __add__ = __sub__ = refuse("arithmetic")
-        __lt__ = __le__ = __gt__ = __ge__ = refuse("comparison")
