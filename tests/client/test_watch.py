@@ -224,12 +224,13 @@ def test_from_now_delivers_a_change_of_a_key_that_it_has_just_read(ring, monkeyp
 
     async def main(kv):
         watch, writer = kv.group("ada").watch(from_now=True), ring.async_client(timeout=5)
-        first = asyncio.ensure_future(watch.poll(3))
+        starting = asyncio.ensure_future(watch.__aenter__())
         while not watch._watcher._versions:
             await asyncio.sleep(0.001)
         assert not watch.initial_complete
         await writer.group("ada").put(0, "new", context=None)
-        assert sorted((await first).siblings) == ["new", "old"]
+        await starting
+        assert sorted((await watch.poll(3)).siblings) == ["new", "old"]
 
     ring.run_async(main, timeout=5)
 

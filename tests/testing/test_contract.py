@@ -221,12 +221,14 @@ def test_asyncio_watches(backend):
         watch, unstarted = group.watch(), group.watch(from_now=True)
         assert [(await watch.poll(0)).key for _ in DEVICES] == list(DEVICES)
         assert (watch.initial_complete, await watch.poll(0)) == (True, None)
-        assert (await unstarted.poll(0), unstarted.initial_complete) == (None, True)
         async with group.watch(from_now=True) as started:
             await group.delete("lamp")
-            for each in watch, unstarted, started:
+            for each in watch, started:
                 entry = await each.poll(PATIENCE_S)
                 assert (entry.key, entry.exists) == ("lamp", False)
+        for wait in lambda: unstarted.poll(0), lambda: anext(unstarted):
+            with pytest.raises(dynamo.ConfigurationError, match="async with"):
+                await wait()
 
     backend.run_async(main)
 

@@ -62,8 +62,8 @@ DOCSTRINGS = {
 
         Do not await this call. See `Bucket.watch` for the options and guarantees.
 
-        With `from_now`, changes are reported from the start of an `async with` block on the watch,
-        or else from its first iteration or `poll`, because this call itself cannot read.
+        With `from_now`, enter the watch with `async with`, because this call itself cannot read.
+        It reports the changes from then on. Iterating without that raises ConfigurationError.
         """,
     "range": """Iterate with `async for` over this group's keys in order, yielding entries.
 

@@ -104,10 +104,15 @@ class _Watch[T]:
             self._thread = threading.get_ident()
             yield
 
+    @property
+    def _must_start(self) -> bool:
+        """Whether this is a `from_now` watch that has not read its initial state."""
+        return self._watcher.from_now and not (self.initial_complete or self.closed)
+
     def _start_steps(self) -> Iterator[Steps]:
         """Yield the flows that read the state from which a `from_now` watch reports changes."""
         calls, watcher = self._bucket._calls, self._watcher
-        while watcher.from_now and not (watcher.initial_complete or watcher.closed):
+        while self._must_start:
             if calls.deadline_ms(_YEAR_S) <= calls.clock.now_ms():
                 raise DeadlineExceeded("the deadline passed before the watch started", op="watch")
             yield self._binding.apply(watcher.fetch(calls.clock.now_ms()))
@@ -203,6 +208,11 @@ class AsyncWatch[T](_Watch[T]):
     async def poll(self, timeout: Seconds | None) -> Entry[T] | None:
         """Return the next entry, or None after `timeout` seconds or if the watch is closed."""
         with self._exclusive():
+            if self._must_start:
+                raise ConfigurationError(
+                    "this watch would miss the changes that were made before its first iteration",
+                    hint="Start it with `async with kv.watch(..., from_now=True) as changes:`",
+                )
             for step in self._steps(timeout):
                 if isinstance(step, Entry):
                     return step
