@@ -53,6 +53,16 @@ def test_batch_sends_nothing_if_the_block_raises() -> None:
     assert kv.get("a") is None
 
 
+def test_batch_rejects_a_change_after_its_block() -> None:
+    with FakeClient().batch() as changes:
+        changes.put("a", 1)
+    with pytest.raises(dynamo.ConfigurationError):
+        changes.put("b", 2)
+    with changes:
+        changes.delete("c")
+    assert "c" in changes.results.found
+
+
 def test_batch_rejects_an_invalid_key_immediately() -> None:
     with pytest.raises(dynamo.KeyInvalid), FakeClient().batch() as changes:
         changes.put("", 1)

@@ -20,18 +20,20 @@ from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.results import Results, Written
 from dynamo.client.calls.view import Key, View
 from dynamo.client.causality.context import AUTO, Auto
+from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import Level, Seconds
 
 
 class BatchBase[T]:
     """The base of both batch classes."""
 
-    __slots__ = ("_flows", "_view", "results")
+    __slots__ = ("_flows", "_has_ended", "_view", "results")
 
     def __init__(self, view: View[T]) -> None:
         self._view = view
         # One change per full key, because two concurrent writes would become siblings.
         self._flows: dict[bytes, tuple[Key, Callable[[], Flow[Written]]]] = {}
+        self._has_ended = False
         self.results: Results = Results()
 
     def put(
@@ -65,6 +67,10 @@ class BatchBase[T]:
         self._add(key, partial(operations.delete, self._view._calls, key, context, options))
 
     def _add(self, key: Key, begin: Callable[[], Flow[Written]]) -> None:
+        if self._has_ended:
+            raise ConfigurationError(
+                "this batch's `with` block has ended: open a new block to make more changes"
+            )
         self._flows[self._view._calls.full_key(key)] = key, begin
 
     def _all(self) -> BatchFlow:
@@ -84,6 +90,7 @@ class Batch[T](BatchBase[T]):
     __slots__ = ()
 
     def __enter__(self) -> Batch[T]:
+        self._has_ended = False
         return self
 
     def __exit__(
@@ -92,6 +99,7 @@ class Batch[T](BatchBase[T]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        self._has_ended = True
         if kind is None:
             self.results = self._view._driver.run_batch(self._all())
             self.results.check()
@@ -103,6 +111,7 @@ class AsyncBatch[T](BatchBase[T]):
     __slots__ = ()
 
     async def __aenter__(self) -> AsyncBatch[T]:
+        self._has_ended = False
         return self
 
     async def __aexit__(
@@ -111,6 +120,7 @@ class AsyncBatch[T](BatchBase[T]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        self._has_ended = True
         if kind is None:
             self.results = await self._view._driver.run_batch(self._all())
             self.results.check()
