@@ -18,7 +18,7 @@ from starlette.responses import Response
 from dynamo.client.calls import buckets as bucket_calls
 from dynamo.client.calls.batch import Flow, batch
 from dynamo.client.calls.responses import response_of
-from dynamo.client.calls.scan import Position, to_cursor
+from dynamo.client.calls.scan import Position
 from dynamo.client.causality.context import from_text, to_text
 from dynamo.client.formatting import key_json
 from dynamo.client.protocol.binding import Binding
@@ -43,7 +43,7 @@ class _NameScan:
         """`name_of` returns the name for a full key, or b"" to skip the key."""
         self.walk = call.view._calls.scan_full_keys(match, after or None, None, False)
         self.found: dict[bytes, bytes] = {}  # a storage key for each name
-        self.position = self._start = self.walk.position
+        self.position = self.start = self.walk.position
         self.complete = False
         self._view = call.view
         self._name_of = name_of
@@ -62,7 +62,7 @@ class _NameScan:
         except TimeoutError:
             if not limit.expired():
                 raise
-            if self.position == self._start:
+            if self.position == self.start:
                 raise no_progress() from None
 
     async def _confirm(self, storage_keys: list[bytes]) -> None:
@@ -96,7 +96,7 @@ async def list_groups(call: Call) -> Response:
     is_cut, position = len(scan.found) > limit, scan.position
     if page:
         position = _end_of_group(page[next(reversed(page))], (0, b"") if is_cut else position)
-    cursor = to_cursor(scan.walk.partitions, position, match)
+    cursor = scan.walk.cursor_at(position)
     return json_response(
         schemas.Groups([*map(key_json, page)], cursor if is_cut or not scan.complete else None)
     )
@@ -117,14 +117,15 @@ async def list_buckets(call: Call) -> Response:
 
     scan = _NameScan(call, b"", start, lambda full: selected(groups.split(full).bucket))
     await scan.run(lambda: end is not None and scan.position >= end)
-    configured = [] if start else await call.view._driver.run(bucket_calls.names(call.view._calls))
+    is_first, view = scan.start == (0, b""), call.view
+    configured = await view._driver.run(bucket_calls.names(view._calls)) if is_first else []
     names = nsmallest(limit + 1, {*scan.found, *filter(selected, configured)})
     reached = min(scan.position, end or scan.position)
     following: Segment | None = None
     if len(names) > limit:
-        following = start, reached, names[limit - 1]
+        following = scan.walk.cursor_at(scan.start), reached, names[limit - 1]
     elif reached[0] < scan.walk.partitions:
-        following = to_cursor(scan.walk.partitions, reached, b""), None, b""
+        following = scan.walk.cursor_at(reached), None, b""
     cursor = (
         None if following is None else to_text(CURSOR_VERSION, msgspec.msgpack.encode(following))
     )

@@ -86,11 +86,7 @@ def no_progress() -> HttpError:
 
 async def range_(call: Call) -> Response:
     selection = _Range(call)
-    return await conditional_get(call, selection.read, selection.watch, _range_response)
-
-
-async def _range_response(page: EntryPage) -> Response:
-    return page.response(None if page.last is None else to_text(CURSOR_VERSION, encoded(page.last)))
+    return await conditional_get(call, selection.read, selection.watch, selection.respond)
 
 
 class _Range:
@@ -98,10 +94,12 @@ class _Range:
 
     def __init__(self, call: Call) -> None:
         self._call = call
+        # A cursor is a key and the tag of its ring. Up to 0.10.0, it had no tag.
+        after, _, self._cursor_tag = call.query.get("after", b"").partition(b".")
         self._bounds: dict[str, Any] = {
             **{name: call.key(name) for name in ("start", "stop") if name in call.query},
             "prefix": call.text("prefix"),
-            "after": _cursor_key(call.query.get("after", b"")),
+            "after": _cursor_key(after),
             "reverse": call.query.get("reverse", False),
         }
         self._span = span_of(**self._bounds)
@@ -109,8 +107,20 @@ class _Range:
     async def read(self) -> EntryPage:
         page = EntryPage(self._call)
         await page.fill(self._call.view.range(**self._bounds, limit=page.limit))
+        if self._cursor_tag not in (b"", self._ring_tag().encode()):
+            raise invalid("after is a cursor for another ring: restart the listing without it")
         page.warning = await self._type_warning()
         return page
+
+    async def respond(self, page: EntryPage) -> Response:
+        if page.last is None:
+            return page.response(None)
+        return page.response(f"{to_text(CURSOR_VERSION, encoded(page.last))}.{self._ring_tag()}")
+
+    def _ring_tag(self) -> str:
+        """Return the cluster tag, which the client knows once it has read a page."""
+        engine = self._call.view._driver.engine  # a fake client has none
+        return "" if engine is None else str(engine.tag.hex())
 
     async def _type_warning(self) -> str | UnsetType:
         """Warn of text such as `start=3` in a group with integer or datetime keys."""

@@ -11,7 +11,7 @@ from msgspec.structs import astuple, replace
 import dynamo
 import dynamo.sim
 from dynamo.client.calls.pacing import Pacing
-from dynamo.client.calls.scan import ScanWalk, _Listing, from_cursor, to_cursor
+from dynamo.client.calls.scan import RingFingerprint, ScanWalk, _Listing, from_cursor, to_cursor
 from dynamo.client.deadlines import SystemClock
 from dynamo.client.errors import ConfigurationError, QuorumTimeout, ScanUnavailable
 from dynamo.client.options import Options
@@ -796,7 +796,7 @@ def test_a_read_that_fails_stops_the_walk_before_its_key(manual_ring):
 
 def test_cursors_are_checked():
     cursor = to_cursor(8, (3, b"\x00\x03xyz"), b"\x01a")
-    assert from_cursor(cursor, b"\x01a") == (8, (3, b"\x00\x03xyz"))
+    assert from_cursor(cursor, b"\x01a") == (8, (3, b"\x00\x03xyz"), RingFingerprint())
     for text in ("", "zzz", cursor[:-2], "é", cursor.swapcase(), "A" * 400):
         with pytest.raises(ConfigurationError, match="is not a cursor"):
             from_cursor(text, b"\x01a")
@@ -807,6 +807,20 @@ def test_cursors_are_checked():
 def test_cursor_for_a_different_partition_count_is_rejected(manual_ring):
     with pytest.raises(ConfigurationError, match=r"64 partitions, but .* has 8"):
         Walker(manual_ring, after=to_cursor(64, (3, b""), b"")).fetch()
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "differs"),
+    [
+        (RingFingerprint(b"a"), RingFingerprint(b"b"), True),
+        (RingFingerprint(b"a"), RingFingerprint(), False),
+        (RingFingerprint(b"a", (1, 2)), RingFingerprint(b"a", (3, 4)), True),
+        (RingFingerprint(b"a", (1, 2)), RingFingerprint(b"a", (3, 2)), False),
+        (RingFingerprint(b"a", (1, 2)), RingFingerprint(b"a"), False),
+    ],
+)
+def test_rings_differ_in_their_tags_or_in_all_of_their_founders(one, other, differs):
+    assert one.differs_from(other) is other.differs_from(one) is differs
 
 
 def test_read_ahead_is_bounded_by_bytes():
