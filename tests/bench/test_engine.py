@@ -186,6 +186,17 @@ def test_the_tasks_of_a_worker_share_one_causal_context(fake: FakeAsyncClient) -
     assert asyncio.run(calls(DynamoDriver("", "b"))) == [b"2"]
 
 
+def test_a_delete_succeeds_although_a_newer_write_stays(fake: FakeAsyncClient) -> None:
+    async def calls(driver: StoreDriver, other: StoreDriver) -> list[bytes]:
+        await driver.update("k", b"1")
+        await driver.read("k")
+        await other.update("k", b"2")
+        await driver.delete("k")
+        return await driver.read("k")
+
+    assert asyncio.run(calls(DynamoDriver("", "b"), DynamoDriver("", "b"))) == [b"2"]
+
+
 def test_a_signal_cancels_tasks_instead_of_raising_inside_them() -> None:
     cancelled = []
 

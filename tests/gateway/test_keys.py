@@ -174,6 +174,20 @@ def test_a_plain_put_overwrites_and_a_delete_spares_what_it_has_not_read(api, kv
     assert [api.delete("/keys/k").status, api.get("/keys/k").status] == [204, 404]
 
 
+@pytest.mark.parametrize("way", ["plain", "any match", "batch"])
+def test_a_delete_ignores_the_reads_of_earlier_requests(api, kv, way):
+    kv["k"] = "old"
+    assert api.get("/keys/k").json() == "old"
+    assert api.batch({"op": "get", "key": "k"})[0]["status"] == 200
+    kv["k"] = "new"
+    if way == "batch":
+        assert api.batch({"op": "delete", "key": "k"})[0]["status"] == 204
+    else:
+        headers = {} if way == "plain" else {"if_match": "*"}
+        assert api.delete("/keys/k", **headers).status == 204
+    assert "k" not in kv
+
+
 def test_a_ttl_is_reported_and_expires_the_value(api, kv):
     api.put("/keys/k?ttl=1h&w=quorum&pw=1&durable=false&sloppy=false&timeout=9s", 1)
     reply = api.get("/keys/k?r=all&pr=2")

@@ -2,16 +2,17 @@
 
 import pickle
 import zlib
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from decimal import Decimal
 from fractions import Fraction
 from http import HTTPStatus
 from itertools import count
+from operator import methodcaller
 
 import pytest
 
-from dynamo import DynamoError
+from dynamo import DynamoError, request
 from dynamo.client.calls import clearing
 from dynamo.integrations.cache import BUCKET, _is_number
 from dynamo.integrations.django.cache import DynamoCache
@@ -108,6 +109,28 @@ def test_a_number_in_another_encoding_is_cleared_despite_an_increment(
 
     monkeypatch.setattr(clearing, "invalidate", increment_after_the_scan)
     assert (cache.clear(), cache.get("hot")) == (True, None)
+
+
+@pytest.mark.parametrize("in_request", [False, True])
+@pytest.mark.parametrize("backend", ["django", "flask"])
+def test_an_invalidation_removes_a_value_written_since_a_read(ring, backend, in_request):
+    kv = ring.client()
+    if backend == "django":
+        cache, other = DynamoCache(kv, {}), DynamoCache(ring.client(), {})
+        calls = [call for call, _ in INVALIDATIONS.values()]
+        calls += [lambda cache: cache.set("hot", 1, 0), lambda cache: cache.touch("hot", 0)]
+    else:
+        cache, other = FlaskCache(kv), FlaskCache(ring.client())
+        calls = [methodcaller("delete", "hot"), methodcaller("delete_many", "hot")]
+        calls += [methodcaller("clear")]
+    for invalidate in calls:
+        with request() if in_request else nullcontext():
+            cache.set("hot", "old")
+            assert cache.get("hot") == "old"
+            assert len(list(kv.bucket(BUCKET, codec="raw").scan())) == 1  # remembers the read
+            other.set("hot", "new")
+            invalidate(cache)
+        assert other.get("hot") is None
 
 
 def test_simultaneous_invalidations_count_each_key_once(ring):

@@ -35,6 +35,16 @@ def kv(monkeypatch):
     return kv
 
 
+def test_clear_removes_the_hits_of_another_process_since_a_read():
+    with Ring(nodes=3) as ring:
+        storage, other = DynamoStorage(ring.client()), DynamoStorage(ring.client())
+        storage.incr("k", 60)
+        assert storage.get("k") == 1
+        other.incr("k", 60)
+        storage.clear("k")
+        assert other.get("k") == 0
+
+
 def test_a_hit_that_loses_the_start_of_two_windows_does_not_reset_the_count(kv, monkeypatch):
     storage, other = DynamoStorage(kv), DynamoStorage(kv)
     add, windows = storage._cache.add, iter([0.1, 60])

@@ -122,7 +122,11 @@ class DynamoDriver(StoreDriver):
     async def delete(self, key: str) -> None:
         view, name = self._locate(key)
         with self._caller:
-            await view.delete(name)
+            try:
+                await view.delete(name)
+            except dynamo.ConflictError as error:
+                if not error.maybe_applied:  # otherwise only a newer write stays, as is expected
+                    raise
 
     async def modify(self, key: str, change: Callable[[list[bytes]], bytes]) -> None:
         view, name = self._locate(key)

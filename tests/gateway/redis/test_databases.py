@@ -151,6 +151,25 @@ def test_a_scan_can_continue_on_any_gateway(ring, kv, redis, monkeypatch, page_m
     assert sorted(key for page in pages for key in page) == sorted(keys)
 
 
+@pytest.mark.parametrize(
+    ("commands", "reply"),
+    [
+        (["DEL k"], 1),
+        (["UNLINK k other"], 1),
+        (["GETDEL k"], b"new"),
+        (["MULTI", "DEL k", "EXEC"], [1]),
+        (["MULTI", "DEL k", "DEL other", "EXEC"], [1, 0]),
+        (["FLUSHDB"], "OK"),
+    ],
+)
+def test_a_delete_removes_a_value_written_since_a_get(redis, kv, commands, reply):
+    kv["k"] = b"old"
+    assert (redis("GET", "k"), redis("KEYS", "*")) == (b"old", [b"k"])
+    kv["k"] = b"new"
+    assert [redis(*command.split()) for command in commands][-1] == reply
+    assert "k" not in kv
+
+
 def test_flushdb_deletes_only_the_keys_of_its_database(redis, kv):
     neighbour = kv.bucket(f"{kv.name}/1")
     kv["k"], neighbour["k"], kv.group("g")["k"] = 1, 2, 3
