@@ -149,6 +149,16 @@ def test_a_forced_restore_recovers_missing_keys_from_another_replica(capsys: Out
             assert wait_until(lambda: all(kv.get(f"k{x}") for x in range(KEYS)), 30, 0.2)
 
 
+def test_a_scan_resumes_after_a_restore(capsys: Out) -> None:
+    with dynamo.local(nodes=2, path="ring", partitions=8) as ring, ring.client(timeout=30) as kv:
+        next(scan := kv.scan())
+    for name in ("n1", "n2"):
+        run_json(capsys, "restore", f"saved/{name}", "-c", f"ring/{name}/node.toml")
+    with dynamo.local(nodes=2, path="ring", partitions=8) as ring, ring.client(timeout=30) as kv:
+        ring.wait_converged(60)
+        assert len(list(kv.scan(after=scan.cursor))) == KEYS - 1
+
+
 def test_a_forced_restore_reports_no_loss_if_the_store_is_intact(capsys: Out) -> None:
     Path("saved/n1/cluster.secret").write_text("corrupt")
     report = run_json(capsys, *RESTORE, "--force")

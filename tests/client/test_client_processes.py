@@ -57,6 +57,7 @@ SAMPLES: dict[str, Any] = {
     "Context | None": Context(b"seen"),
     "Callable[[Any, float | None], Any] | None": lambda value, ttl: value,
     "NodeProcess | None": None,
+    "Results | None": dynamo.Results(),
     "Mapping[Hashable, Exception] | None": {
         "a": errors.QuorumTimeout("late", key="a", required=2, maybe_applied=True),
         b"b": errors.ConnectionFailed("nobody", {"h:1": "silent"}),
@@ -109,7 +110,6 @@ def facts(original: Any) -> Any:
         return type(original), [facts(each) for each in original]
     if type(original).__module__.startswith("dynamo.") and type(original).__eq__ is object.__eq__:
         slots = [name for kind in type(original).__mro__ for name in getattr(kind, "__slots__", ())]
-        slots += ["failed"] * isinstance(original, dynamo.Results)
         return type(original), {
             name: facts(getattr(original, name)) for name in slots if not name.startswith("_")
         }

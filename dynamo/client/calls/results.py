@@ -239,6 +239,9 @@ class Results:
     def __reduce__(self) -> Any:
         return _results, (type(self), self.found, self.missing, portable(self.failed))
 
+    def __copy__(self) -> Results:
+        return _results(type(self), self.found, self.missing, self.failed)
+
     if not TYPE_CHECKING:  # type checkers should still report indexing
         __iter__ = None  # otherwise Python would iterate with `__getitem__`
 
