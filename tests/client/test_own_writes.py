@@ -119,7 +119,8 @@ def test_a_timed_out_touch_does_not_let_a_delete_remove_an_unread_value():
     kv.time_out("k", applied=True, op="put")
     with pytest.raises(dynamo.QuorumTimeout):
         kv.touch("k", 60)
-    del kv["k"]
+    with pytest.raises(dynamo.ConflictError):
+        del kv["k"]
     assert kv["k"] == "unread"
 
 

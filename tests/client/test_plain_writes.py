@@ -40,7 +40,10 @@ WRITES = {
     "delete": (lambda kv: kv.delete("k"), []),
     "delete_many": (lambda kv: kv.delete_many(["k"]).check(), []),
     "derived view": (lambda kv: kv.bucket("default").with_options(r=1).put("k", "mine"), ["mine"]),
-    "turned off": (lambda kv: kv.with_options(plain_writes=False).delete("k"), ["theirs"]),
+    "turned off": (
+        lambda kv: kv.with_options(plain_writes=False).put("k", "mine"),
+        ["mine", "theirs"],
+    ),
     "context=None": (lambda kv: kv.put("k", "mine", context=None), ["mine", "theirs"]),
     "modify": (lambda kv: kv.modify("k", str.upper), ["THEIRS"]),
 }

@@ -5,6 +5,7 @@ blocking client, they never suspend.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from inspect import isawaitable
 from typing import Any
 
@@ -76,7 +77,8 @@ class PythonCaller(Caller):
 
     async def get_then_delete(self, key: str) -> None:
         values = await self.get(key)
-        await self.call(self.kv.delete, key)
+        with suppress(dynamo.ConflictError):  # it has still removed what was read
+            await self.call(self.kv.delete, key)
         self.record(key, scope=Scope.READ, replaced=values)
 
     async def put_with_context(self, key: str) -> None:
