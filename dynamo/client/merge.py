@@ -18,10 +18,14 @@ record. Give such a function the attribute `discards_siblings = True`, so that `
 quorum. That already applies to `newest`, `greatest`, `longest`, `intersection`, `max` and `min`,
 also inside `by_field`, but not when your own function calls them. Omit the attribute if `modify`
 only chooses between the stored value and a new one, by the same rule as the merge function.
+
+With such a function, a `modify` that keeps losing the race raises `Overtaken`. With another one, it
+stores a sibling instead, but only if the function would have kept both changes in the last race.
 """
 
 from __future__ import annotations
 
+import builtins
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -32,6 +36,7 @@ import msgspec
 from dynamo.client.unknown_fields import UnknownFields
 
 Merge = Callable[[list[Any]], Any]
+_DICTS = (dict, getattr(builtins, "frozendict", dict))  # new in Python 3.15
 
 
 class Undecided(Exception):
@@ -169,7 +174,9 @@ def discards_siblings(merge: Merge | None) -> bool:
 def _kind(siblings: Sequence[Any], name: str) -> type:
     """Return the siblings' common type: set, dict, or list (which includes tuples)."""
     kinds = {type(value) for value in siblings}
-    for kind, alike in ((set, {set, frozenset}), (dict, {dict}), (list, {list, tuple})):
+    if kinds <= set(_DICTS):
+        return dict
+    for kind, alike in ((set, {set, frozenset}), (list, {list, tuple})):
         if kinds <= alike:
             return kind
     names = ", ".join(sorted(kind.__name__ for kind in kinds))
@@ -178,8 +185,8 @@ def _kind(siblings: Sequence[Any], name: str) -> type:
 
 def fields_of(value: Any) -> dict[str, Any]:
     """Return the fields of a dict, dataclass or Struct by name."""
-    if isinstance(value, dict):
-        return value
+    if isinstance(value, _DICTS):
+        return dict(value)
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.asdict(value)
     if dataclasses.is_dataclass(value):
@@ -189,7 +196,7 @@ def fields_of(value: Any) -> dict[str, Any]:
 
 def with_fields(value: Any, fields: dict[str, Any]) -> Any:
     """Return a value of the same type with the given fields."""
-    if isinstance(value, dict):
+    if isinstance(value, _DICTS):
         return fields
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.replace(value, **fields)
@@ -200,7 +207,7 @@ def _text(value: Any) -> str:
     """Like `repr`, but sorts sets and dicts, so equal values match in every process."""
     if isinstance(value, set | frozenset):
         return f"{{{', '.join(sorted(map(_text, value)))}}}"
-    if isinstance(value, dict):
+    if isinstance(value, _DICTS):
         pairs = sorted(f"{_text(key)}: {_text(item)}" for key, item in value.items())
         return f"{{{', '.join(pairs)}}}"
     if isinstance(value, list | tuple):

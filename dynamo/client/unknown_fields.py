@@ -1,7 +1,8 @@
-"""Keeps the stored fields that a typed bucket's class does not declare.
+"""`UnknownFields`, which lets a get and a put keep the fields that a class does not declare.
 
 The fields travel in the instance, like the unknown fields of Protocol Buffers. The client therefore
-remembers nothing between a read and a write, and the stored format does not change.
+remembers nothing between a read and a write, and the stored format does not change. `modify` and
+merges need no such field; see `encoding.undeclared`.
 """
 
 from __future__ import annotations
@@ -58,14 +59,6 @@ class UnknownFields(Mapping[str, Any]):
 
 
 # --- reading --------------------------------------------------------------------------------------
-
-
-def may_be_declared(type_: Any) -> bool:
-    """Whether `type_` has UnknownFields, or names a class that is not defined yet."""
-    try:
-        return collector(type_) is not None
-    except NameError:
-        return True
 
 
 def collector(type_: Any) -> Callable[[Any], Any] | None:

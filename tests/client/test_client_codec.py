@@ -405,9 +405,9 @@ def test_typed_bucket_with_json_codec_checks_the_type() -> None:
         words.encode("k", 5)
 
 
-def test_typed_bucket_accepts_any_value_convertible_to_its_type() -> None:
+def test_typed_bucket_accepts_a_value_that_its_type_converts_without_loss() -> None:
     words = Coder(type_=Words)
-    for value in ({"seen": {"a": 2}}, Letters(Counter(a=2), more=1), Words(Counter(a=2))):
+    for value in ({"seen": {"a": 2}}, Words(Counter(a=2))):
         assert words.decode("k", words.encode("k", value)) == Words(Counter(a=2))
     assert Coder(type_=list[int]).encode("k", (1, 2)) == Coder().encode("k", (1, 2))
 

@@ -16,27 +16,25 @@ Every reader decodes tags 1 to 5, whichever codec it writes with. Only a bucket 
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
-from collections.abc import Callable
+import math
+import re
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from copy import copy
-from dataclasses import is_dataclass
-from enum import Enum
-from functools import cached_property, partial
 from operator import itemgetter
-from typing import Any, Protocol, get_origin
+from typing import Any, Protocol
 
 import msgspec
 
-from dynamo.client import unknown_fields
-from dynamo.client.encoding import values
-from dynamo.client.encoding.models import Models, models_of
+from dynamo.client.encoding import undeclared, values
+from dynamo.client.encoding.comparison import Path, difference, shown_path
+from dynamo.client.encoding.typed import Typed
 from dynamo.client.errors import CodecError, ConfigurationError
 from dynamo.core.base.sort_keys import SortKey
 
 AUTO, RAW, JSON, UTF8, CONVERGENT, PICKLE = 1, 2, 3, 4, 5, 6
 CUSTOM_TAG_MIN, CUSTOM_TAG_MAX = 128, 255
-_convert = msgspec.convert
+# An infinity or NaN in MessagePack. Other data can contain these bytes too.
+_NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 _tag_of, _without_tag = itemgetter(0), itemgetter(slice(1, None))
 
 
@@ -82,6 +80,31 @@ def _json_fallback(value: Any) -> str:
     return str.__str__(value)
 
 
+_to_json = msgspec.json.Encoder(enc_hook=_json_fallback).encode
+_to_msgpack = msgspec.msgpack.Encoder(enc_hook=_json_fallback).encode
+
+
+def _json_encode(value: Any) -> bytes:
+    data = _to_json(value)
+    if b"null" in data:  # msgspec writes that for the infinities and NaN too
+        with suppress(OverflowError, TypeError):  # MessagePack lacks large integers, for example
+            if not _NON_FINITE.search(_to_msgpack(value)):
+                return data
+        _reject_non_finite(msgspec.to_builtins(value, enc_hook=_json_fallback, str_keys=True), ())
+    return data
+
+
+def _reject_non_finite(value: Any, path: Path) -> None:
+    if isinstance(value, float) and not math.isfinite(value):
+        raise ValueError(
+            f"{shown_path(path)} is {value}, which JSON cannot represent: store None or text, or "
+            "use the default codec"
+        )
+    if isinstance(value, Mapping | list | tuple):
+        for name, item in value.items() if isinstance(value, Mapping) else enumerate(value):
+            _reject_non_finite(item, (*path, name))
+
+
 def _raw_decode(data: bytes) -> bytes:
     return data
 
@@ -120,7 +143,7 @@ _TAG_OF = {"auto": AUTO, "raw": RAW, "json": JSON, "utf8": UTF8, "pickle": PICKL
 _ENCODE: dict[int, Callable[[Any], bytes]] = {
     AUTO: values.encode,
     RAW: _raw_encode,
-    JSON: msgspec.json.Encoder(enc_hook=_json_fallback).encode,
+    JSON: _json_encode,
     UTF8: _utf8_encode,
 }
 _DECODE: dict[int, Callable[[bytes], Any]] = {
@@ -183,9 +206,10 @@ def _checked(codec: Any) -> tuple[int, str, Callable[[Any], bytes]]:
 def _check_class(codec: Any) -> None:
     """Reject a codec class passed in place of an instance, unless its methods are static."""
     import inspect
+    from annotationlib import Format
 
     try:
-        inspect.signature(codec.encode).bind(None)
+        inspect.signature(codec.encode, annotation_format=Format.FORWARDREF).bind(None)
     except TypeError:
         raise ConfigurationError(
             f"codec {codec.__name__} is a class: pass an instance, {codec.__name__}()"
@@ -194,138 +218,10 @@ def _check_class(codec: Any) -> None:
         pass  # written in C, and has no signature
 
 
-# --- typed buckets
-
-
-def _typed(value: Any, type_: Any) -> Any:
-    """Convert a decoded value to `type_`, or raise msgspec.ValidationError."""
-    if type(value) is type_:
-        return value
-    try:
-        return _convert(value, type_)
-    except msgspec.ValidationError:  # a hook makes each conversion twice as slow
-        return _convert(value, type_, dec_hook=_rebuilt)
-
-
-def _rebuilt(type_: Any, held: Any) -> Any:
-    """Restore Counter and OrderedDict fields, which dataclasses store as plain maps."""
-    kind = get_origin(type_) or type_
-    return kind(held) if type(held) is dict and kind in (Counter, OrderedDict) else held
-
-
-def _fitting(
-    encode: Callable[[Any], bytes], decode: Callable[[bytes], Any], type_: Any
-) -> Callable[[Any], bytes]:
-    """Wrap `encode` to reject values that cannot be read back as `type_`.
-
-    The wrapper decodes its own output, because checking the class is not enough: a dict can match a
-    dataclass, and an instance can have a field of the wrong type.
-    """
-
-    def fitted(value: Any) -> bytes:
-        exact = False
-        try:
-            data = encode(value)
-        except values.NeedsType:
-            data, exact = encode(_members_as_values(value)), True
-        try:
-            decoded = _typed(decode(data), type_)
-        except Exception as error:
-            raise TypeError(
-                f"this bucket holds {_type_name(type_)}, and this {type(value).__name__} "
-                f"does not fit: {error}"
-            ) from error
-        if exact and decoded != value:
-            raise TypeError(
-                f"{_type_name(type_)}, the type of this bucket, does not declare this value's "
-                "Enum members: store their .value, or name their class in the type"
-            )
-        return data
-
-    return fitted
-
-
-class _WithUnknownFields:
-    """Converts between stored values and a type that may declare `UnknownFields`."""
-
-    def __init__(self, type_: Any) -> None:
-        self._type = type_
-
-    @cached_property
-    def _collector(self) -> Callable[[Any], Any] | None:
-        return unknown_fields.collector(self._type)
-
-    def _inspect(self) -> Callable[[Any], Any] | None:
-        """Inspect the type on first use, because it may name a class that is defined later."""
-        try:
-            return self._collector
-        except NameError:  # msgspec reports it, unless the codec does not need the annotations
-            return None
-
-    def _collect(self, stored: Any) -> Any:
-        return collect(stored) if (collect := self._inspect()) else stored
-
-    def load(self, stored: Any) -> Any:
-        """Return a decoded value as the bucket's type."""
-        return _typed(self._collect(stored), self._type)
-
-    def encoder(
-        self, encode: Callable[[Any], bytes], decode: Callable[[bytes], Any]
-    ) -> Callable[[Any], bytes]:
-        """Wrap `encode` to store the unknown fields beside the declared ones."""
-        fitted = _fitting(encode, lambda data: self._collect(decode(data)), self._type)
-
-        def flattened(value: Any) -> bytes:
-            if self._inspect():
-                value = _members_as_values(_flatten(value))
-            return fitted(value)
-
-        return flattened
-
-
-def _flatten(value: Any) -> Any:
-    """Convert objects to dicts, and replace each UnknownFields by the fields that it holds."""
-    if isinstance(value, msgspec.Struct) or is_dataclass(type(value)):
-        value = values.as_builtins(value, unknown_fields.UnknownFields)
-    if type(value) is list:
-        return list(map(_flatten, value))
-    if isinstance(value, tuple):
-        return tuple(map(_flatten, value))
-    if not isinstance(value, dict):
-        return value
-    known = copy(value)  # it may be a Counter, an OrderedDict or a defaultdict
-    unknown: dict[str, Any] = {}
-    for name, item in value.items():
-        if type(item) is unknown_fields.UnknownFields:
-            unknown.update(known.pop(name))
-        else:
-            known[name] = _flatten(item)
-    for name, item in unknown.items():
-        known.setdefault(name, item)
-    return known
-
-
-def _members_as_values(value: Any) -> Any:
-    if isinstance(value, Enum):
-        return value.value
-    kind = type(value)
-    if isinstance(value, tuple):
-        return tuple(map(_members_as_values, value))
-    if kind in (list, set, frozenset):
-        return kind(map(_members_as_values, value))
-    if kind is dict:
-        return {_members_as_values(k): _members_as_values(v) for k, v in value.items()}
-    return value
-
-
-def _type_name(type_: Any) -> str:
-    return type_.__name__ if isinstance(type_, type) else str(type_)
-
-
 class Coder:
     """Encodes values with a bucket's codec, and decodes payloads according to their tags."""
 
-    __slots__ = ("_converter", "_custom", "_decode", "_encode", "_tag", "name", "type")
+    __slots__ = ("_custom", "_decode", "_dump", "_encode", "_tag", "_typed", "name", "type")
 
     def __init__(self, codec: str | Codec = "auto", type_: Any = None) -> None:
         self.type = type_
@@ -343,15 +239,11 @@ class Coder:
             self._custom = codec
             decode = codec.decode
         self._decode = decode
-        models = models_of(type_)
-        self._converter: Models | _WithUnknownFields | None = models
-        if models is not None and tag in (AUTO, JSON):
-            self._encode = partial(models.dump, self._encode, decode)
-        elif type_ is not None and unknown_fields.may_be_declared(type_):
-            self._converter = _WithUnknownFields(type_)
-            self._encode = self._converter.encoder(self._encode, decode)
-        elif type_ is not None:
-            self._encode = _fitting(self._encode, decode, type_)
+        self._typed: Typed | None = None
+        self._dump = self._encode
+        if type_ is not None:
+            self._typed = Typed(type_, None if self._custom else self.name, self._encode, decode)
+            self._dump = self._typed.dump
         self._tag = bytes([tag])
 
     @property
@@ -362,26 +254,56 @@ class Coder:
     def encode(self, key: SortKey, value: Any) -> bytes:
         """The payload that stores `value`. Raises CodecError, which names the key."""
         try:
-            return self._tag + self._encode(value)
+            return self._tag + self._dump(value)
         except Exception as error:  # custom codecs and classes may raise anything
-            raise CodecError(
-                f"the value for {key!r} cannot be encoded: {error}", key=key, codec=self.name
-            ) from error
+            raise self._encoding_error(key, error) from error
+
+    def _encoding_error(self, key: SortKey, error: Exception) -> CodecError:
+        if key == "":  # a part of a value, such as the element of a set
+            return CodecError(f"the value cannot be encoded: {error}", codec=self.name)
+        text = f"the value for {key!r} cannot be encoded: {error}"
+        return CodecError(text, key=key, codec=self.name)
 
     def decode(self, key: SortKey, payload: bytes) -> Any:
         """Decode a payload. Raises CodecError if it is invalid or does not match the type."""
         try:
             decode = self._decode if payload[:1] == self._tag else self._other_decoder(payload)
             value = decode(payload[1:])
-            if self._converter is not None and type(value) is not self.type:
-                return self._converter.load(value)
-            return value if self.type is None else _typed(value, self.type)
+            return value if self._typed is None else self._typed.load(value)
         except Exception as error:
             raise CodecError(
                 f"the value stored under {key!r} cannot be decoded: {error}",
                 key=key,
                 codec=self.name,
             ) from error
+
+    def undeclared_fields(self, payload: bytes) -> undeclared.Found | None:
+        """Return the fields of a valid payload that the bucket's type does not declare."""
+        if self._typed is None:
+            return None
+        decode = self._decode if payload[:1] == self._tag else self._other_decoder(payload)
+        # Decoded twice, because a validator may change its input.
+        return undeclared.find(self._typed.load(decode(payload[1:])), decode(payload[1:]))
+
+    def with_fields(
+        self, key: SortKey, value: Any, payload: bytes, fields: list[undeclared.Found]
+    ) -> bytes:
+        """Add the undeclared fields of earlier values to `payload`, which stores `value`."""
+        assert self._typed is not None, "only a typed bucket has undeclared fields"
+        typed, data = self._typed, payload[1:]
+        try:
+            additions = undeclared.additions(fields, typed.validated(value), self._decode(data))
+            expected = typed.load(self._decode(data))
+            for group in undeclared.groups(additions):
+                extended = self._encode(undeclared.extended(self._decode(data), group))
+                # A validator may read a field that the class lacks, such as one that was renamed.
+                if not difference(expected, typed.load(self._decode(extended))):
+                    data = extended
+                    if len(group) == len(additions):
+                        break
+        except Exception as error:
+            raise self._encoding_error(key, error) from error
+        return self._tag + data
 
     def _other_decoder(self, payload: bytes) -> Callable[[bytes], Any]:
         if not payload:

@@ -8,15 +8,17 @@ stored only if it reads back equal, which rejects a masked `SecretStr`, for exam
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import product
-from typing import Any, get_args, get_type_hints
+from typing import Any, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from dynamo.client.encoding import values
+from dynamo.client.encoding.comparison import SCALARS
+from dynamo.client.encoding.layouts import is_model
 
 
 class Models:
@@ -34,29 +36,18 @@ class Models:
                 return self._adapter.validate_json(msgspec.json.encode(stored))
             raise
 
-    def dump(
-        self, encode: Callable[[Any], bytes], decode: Callable[[bytes], Any], value: Any
-    ) -> bytes:
-        """Validate and encode a value. Raises if it would not read back equal."""
-        value = self._adapter.validate_python(value)
-        expected = self._fields(value)
-        problem: Exception | None = None
-        for mode, by_alias in product(("python", "json"), (True, False)):
-            try:
-                data = encode(_storable(self._fields(value, mode=mode, by_alias=by_alias)))
-                if _equal(self._fields(self.load(decode(data))), expected):
-                    return data
-            except (TypeError, ValueError) as error:
-                problem = error
-            else:
-                problem = None
-        raise problem or TypeError(
-            f"this {type(value).__name__} would be read back with different field values: check "
-            "for secret fields, one-way aliases and validators that change valid values"
-        )
+    def validate(self, value: Any) -> Any:
+        """Return a value that is being put as the bucket's type."""
+        return self._adapter.validate_python(value)
 
-    def _fields(self, value: Any, **options: Any) -> Any:
-        return self._adapter.dump_python(value, round_trip=True, warnings=False, **options)
+    def dumps(self, value: Any) -> Iterator[Callable[[], Any]]:
+        """Yield a function for each way to dump a value, in the order of preference."""
+        for mode, by_alias in product(("python", "json"), (True, False)):
+            yield partial(self._dump, value, mode=mode, by_alias=by_alias)
+
+    def _dump(self, value: Any, **options: Any) -> Any:
+        dumped = self._adapter.dump_python(value, round_trip=True, warnings=False, **options)
+        return _storable(dumped)
 
 
 def _storable(dumped: Any) -> Any:
@@ -65,6 +56,8 @@ def _storable(dumped: Any) -> Any:
         return {name: _storable(item) for name, item in dumped.items()}
     if type(dumped) in (list, tuple):
         return type(dumped)(map(_storable, dumped))
+    if type(dumped) in SCALARS:
+        return dumped
     try:
         values.encode(dumped)
     except TypeError:
@@ -72,20 +65,12 @@ def _storable(dumped: Any) -> Any:
     return dumped
 
 
-def _equal(a: Any, b: Any) -> bool:
-    """Compare two dumps, treating NaN as equal to itself."""
-    if a == b:
-        return True
-    if isinstance(a, dict) and isinstance(b, dict):
-        return a.keys() == b.keys() and all(_equal(a[name], b[name]) for name in a)
-    if isinstance(a, list | tuple) and type(a) is type(b):
-        return len(a) == len(b) and all(map(_equal, a, b, strict=False))
-    return bool(a != a and b != b)
-
-
 def models_of(type_: Any) -> Models | None:
-    """Return a converter if a Pydantic model occurs anywhere in `type_`."""
-    if type_ is None or "pydantic" not in sys.modules:
+    """Return a converter if a Pydantic model occurs anywhere in `type_`.
+
+    Raises NameError if there may be one in an annotation that cannot be resolved.
+    """
+    if "pydantic" not in sys.modules:
         return None
     try:
         return _converter(type_)
@@ -95,13 +80,20 @@ def models_of(type_: Any) -> Models | None:
 
 @lru_cache(maxsize=256)
 def _converter(type_: Any) -> Models | None:
-    types = [type_]
+    types, unresolved = [type_], None
     for each in types:
-        inner = list(get_args(each))
-        if isinstance(each, type):
-            if hasattr(each, "model_validate") and hasattr(each, "__pydantic_validator__"):
-                return Models(type_)
-            with suppress(NameError, TypeError):
-                inner += get_type_hints(each).values()
+        if isinstance(each, type) and is_model(each):
+            return Models(type_)
+        inner = [*get_args(each), get_origin(each)]
+        try:
+            # The definitions of a `type` alias and of a NewType.
+            inner += [getattr(each, name, None) for name in ("__value__", "__supertype__")]
+            if isinstance(each, type):
+                with suppress(TypeError):
+                    inner += get_type_hints(each).values()
+        except NameError as error:
+            unresolved = error
         types.extend(nested for nested in inner if nested not in types)
+    if unresolved:
+        raise unresolved
     return None

@@ -14,16 +14,18 @@ Other types use extensions. DO NOT RENUMBER them: they are part of the storage f
 A datetime in a named zone has the name after its microseconds, as a decimal number: ISO 8601
 allows any number of digits there, and Python skips those after the sixth.
 
-Dataclasses and msgspec Structs are stored as maps. These are stored as the equal built-in value:
-NumPy scalars, StrEnum and IntEnum members, named tuples, rendered templates, and subclasses of
-datetime or UUID (pandas, pendulum, freezegun, asyncpg). Other types are rejected. A supported
-value's encoding must never change, because set CRDTs compare elements by their bytes.
+Dataclasses, attrs classes and msgspec Structs are stored as maps. These are stored as the equal
+built-in value: NumPy scalars, StrEnum and IntEnum members, named tuples, frozendicts, rendered
+templates, and subclasses of datetime or UUID (pandas, pendulum, freezegun, asyncpg). Other types
+are rejected. A supported value's encoding must never change, because set CRDTs compare elements by
+their bytes.
 
 Decoding never imports or calls anything named in the data, so a stored value cannot run code.
 """
 
 from __future__ import annotations
 
+import builtins
 import dataclasses
 import re
 import sys
@@ -38,6 +40,7 @@ from uuid import UUID
 import msgspec
 
 DEPTH_MAX = 64
+FROZENDICT: Any = getattr(builtins, "frozendict", None)  # new in Python 3.15
 
 _INT, _DECIMAL, _UUID, _DATETIME, _DATE, _TUPLE, _SET, _FROZENSET, _DICT = range(1, 10)
 _TIMEDELTA, _BYTEARRAY, _TIME, _ORDERED, _COUNTER, _DEFAULTDICT = range(10, 16)
@@ -88,12 +91,19 @@ def _plain(value: Any, depth: int = 0) -> Any:
     special = _SPECIAL.get(kind)
     if special is not None:
         return Ext(*special(value, depth))
-    if isinstance(value, msgspec.Struct) or (
-        dataclasses.is_dataclass(value) and not isinstance(value, type)
-    ):
-        builtins = msgspec.to_builtins(value, builtin_types=_BUILT_IN, enc_hook=_equal)
-        return _plain(builtins, depth + 1)
+    if has_fields(kind):
+        fields = msgspec.to_builtins(value, builtin_types=_BUILT_IN, enc_hook=_equal)
+        return _plain(fields, depth + 1)
     return _plain(_equal(value), depth + 1)
+
+
+def has_fields(kind: type) -> bool:
+    """Return whether a class is a Struct, a dataclass or an attrs class."""
+    return (
+        issubclass(kind, msgspec.Struct)
+        or dataclasses.is_dataclass(kind)
+        or hasattr(kind, "__attrs_attrs__")
+    )
 
 
 def as_builtins(value: Any, unchanged: type) -> Any:
@@ -112,6 +122,7 @@ def _plain_dict(value: dict[Any, Any], depth: int) -> Any:
 
 
 def _pairs(value: dict[Any, Any], depth: int) -> list[Any]:
+    _check_hashable(value)
     return [[_plain(k, depth + 1), _plain(v, depth + 1)] for k, v in value.items()]
 
 
@@ -124,11 +135,26 @@ def _list_ext(code: int) -> Callable[[Any, int], tuple[int, bytes]]:
 
 
 def _set_ext(code: int) -> Callable[[Any, int], tuple[int, bytes]]:
-    # Sort by encoding, so that equal sets have equal bytes in every process.
-    return lambda value, depth: (
-        code,
-        _pack(sorted((_plain(item, depth + 1) for item in value), key=_pack)),
-    )
+    def ext(value: Any, depth: int) -> tuple[int, bytes]:
+        _check_hashable(value)
+        # Sort by encoding, so that equal sets have equal bytes in every process.
+        return code, _pack(sorted([_plain(item, depth + 1) for item in value], key=_pack))
+
+    return ext
+
+
+def _check_hashable(members: Any) -> None:
+    """Reject set members and dict keys that are stored as maps, which no get could decode."""
+    if _KEYS.issuperset(map(type, members)):
+        return
+    for member in members:
+        if isinstance(member, tuple):
+            _check_hashable(member)
+        elif type(member) is FROZENDICT or has_fields(type(member)):
+            raise TypeError(
+                f"a {type(member).__name__} is read back as a dict, which cannot be in a set or be "
+                "a key: store a list"
+            )
 
 
 def _pairs_ext(code: int) -> Callable[[Any, int], tuple[int, bytes]]:
@@ -251,6 +277,8 @@ def _equal(value: Any) -> Any:
             f"{value} cannot be read back without its Enum class: store its .value, or use a "
             f"typed bucket such as kv.bucket(name, {kind.__name__})"
         )
+    if kind is FROZENDICT:
+        return dict(value)
     if is_markup(value):
         return str.__str__(value)  # str() of a SafeString is still a SafeString
     if isinstance(value, tuple) and hasattr(kind, "_fields"):
