@@ -102,20 +102,20 @@ def test_a_repeated_write_back_leaves_out_a_value_that_was_replaced(ring, other)
 
 def late_modify(ring, other, before_last_merge):
     """Run a `modify` that loses two races, stores a sibling in its third put, and merges."""
-    other().put("k", 1)
-    kv = ring.client(merge=newest, timeout=4)
+    other().put("k", [1])
+    kv = ring.client(merge=union, timeout=4)
 
     def overtake_slowly():
         ring.advance(3.2)
-        other().put("k", 2)
+        other().put("k", [1, 2])
 
-    before_put(kv, {1: overtake_slowly, 2: lambda: other().put("k", 3), 3: before_last_merge})
-    assert kv.modify("k", lambda number: number + 10) == 12
+    before_put(kv, {1: overtake_slowly, 2: lambda: other().put("k", [3]), 3: before_last_merge})
+    assert kv.modify("k", lambda numbers: [*numbers, 10]) == [3, 1, 2, 10]
 
 
 def test_the_last_merge_of_modify_is_older_than_a_later_put(ring, other):
     late_modify(ring, other, lambda: other().put("k", "closed"))
-    assert siblings(ring) == ["closed", 12]
+    assert siblings(ring) == ["closed", [3, 1, 2, 10]]
 
 
 def test_the_last_merge_of_modify_does_not_undo_a_delete(ring, other):

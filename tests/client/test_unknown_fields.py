@@ -206,17 +206,6 @@ def test_a_pydantic_model_that_allows_extra_fields_keeps_them():
     assert kv["ada"] == {"name": "G", **added}
 
 
-def test_a_class_without_the_field_still_ignores_unknown_fields():
-    @dataclass
-    class Plain:
-        name: str
-
-    kv = FakeClient()
-    kv["ada"] = {"name": "Ada", "email": "a@b"}
-    kv.bucket("default", Plain).modify("ada", lambda user: user)
-    assert kv["ada"] == {"name": "Ada"}
-
-
 def test_uses_that_could_not_keep_the_fields_are_rejected():
     class Row(NamedTuple):
         unknown: UnknownFields

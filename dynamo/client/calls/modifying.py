@@ -12,7 +12,8 @@ from dynamo.client import merge as merges
 from dynamo.client.calls import deleting, writing
 from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteArgs
-from dynamo.client.calls.merging import refuse_coroutine
+from dynamo.client.calls.forcing import keeps_both_changes
+from dynamo.client.calls.merging import encode_derived, refuse_coroutine
 from dynamo.client.calls.overwrite import (
     is_last_round,
     next_round,
@@ -22,7 +23,7 @@ from dynamo.client.calls.responses import (
     ValuesResponse,
     response_of,
 )
-from dynamo.client.calls.siblings import single_value
+from dynamo.client.calls.siblings import encode_replacement, payloads_of, single_value
 from dynamo.client.causality.context_cache import ContextCache, logical_time
 from dynamo.client.errors import (
     KeyMissing,
@@ -50,6 +51,46 @@ AWAIT_OUTSIDE = (
 Choose = Callable[[ValuesResponse], tuple[bytes, int] | None]
 
 
+class _Modification:
+    """The attempts of one `modify`. `value` is the result of the latest one."""
+
+    def __init__(
+        self, calls: CallContext, key: Key, change: Callable[[Any], Any], default: Any, merge: Merge
+    ) -> None:
+        self._calls, self._key, self._merge = calls, key, merge
+        self._change, self._default = change, default
+        self._prepared: tuple[Any, bytes] | None = None
+        self.value: Any = None
+
+    def _apply(self, read: ValuesResponse) -> tuple[Any, bytes]:
+        calls, key, merge = self._calls, self._key, self._merge
+        value = changed_value(calls, key, read, self._change, self._default, merge)
+        return value, encode_replacement(calls, key, value, read, merge)
+
+    def choose(self, read: ValuesResponse) -> tuple[bytes, int]:
+        """Return the next attempt's payload and flags."""
+        self.value, payload = self._prepared or self._apply(read)
+        self._prepared = None
+        return payload, 0
+
+    def may_force(self, conflict: ValuesResponse, maybe_applied: bool) -> bool:
+        """Whether the change may be stored as a sibling, after losing to these values."""
+        # The bucket's function merges the siblings if another call finds them first.
+        functions = [self._merge, self._calls.merge or merges.raise_]
+        if self._merge is merges.raise_ or any(map(merges.discards_siblings, functions)):
+            return False
+        try:
+            self._prepared = self._apply(conflict)
+            theirs = self._calls.decode_all(self._key, conflict.values)
+            return all(
+                keeps_both_changes(merge, self.value, theirs, self._prepared[0], maybe_applied)
+                for merge in functions
+                if merge is not merges.raise_
+            )
+        except Exception:  # the caller must learn whether an attempt may have been stored
+            return False
+
+
 def modify(
     calls: CallContext,
     key: Key,
@@ -60,12 +101,7 @@ def modify(
 ) -> Flow[Any]:
     """Apply `change` to the current value and store the result, retrying on concurrent writes."""
     chosen = calls.merge_function(merge)
-    changed: list[Any] = []
-
-    def choose(read: ValuesResponse) -> tuple[bytes, int]:
-        changed[:] = [changed_value(calls, key, read, change, default, chosen)]
-        return calls.coder.encode(key, changed[0]), 0
-
+    attempts = _Modification(calls, key, change, default, chosen)
     params, flags = calls.put_params(options), calls.conditional_availability
     # A merge must not discard the values that a degraded read could not see.
     if not (flags or merges.discards_siblings(chosen) or merges.discards_siblings(calls.merge)):
@@ -73,20 +109,21 @@ def modify(
         could_help = calls.availability or is_degradable(params.w, params.flags)
         flags = calls.availability | m.MODIFY if could_help else 0
     params = params.with_flags(flags | m.RESERVE)
-    can_merge = chosen is not merges.raise_
     until = calls.deadline_ms(options.timeout)
     with_siblings = yield from read_modify_write(
-        calls, key, choose, params, until, can_merge, has_default=default is not None
+        calls, key, attempts.choose, params, until, attempts.may_force, default is not None
     )
-    if with_siblings is None or not can_merge:
-        return changed[0]
+    if with_siblings is None or chosen is merges.raise_:
+        return attempts.value
     # Concurrent writes elsewhere created siblings. Merge them once: while those writes continue,
     # further puts would only create new siblings.
     op, response = with_siblings
     value = single_value(calls, key, response, chosen, default, True)
-    params = replace(
-        writing.with_expiry(params, Expiry.of(response)), payload=calls.coder.encode(key, value)
-    )
+    try:
+        payload = encode_derived(calls.coder, key, value, payloads_of(response.values), chosen)
+    except merges.Undecided:  # the siblings remain for a reader with a newer class
+        return value
+    params = replace(writing.with_expiry(params, Expiry.of(response)), payload=payload)
     params = params.as_rewrite(response.values[0][m.VALUE_STAMP_MS])
     repeat = calls.put_op(op.key, op.deadline_ms, params, response.context)
     contexts = calls.context_cache()
@@ -147,7 +184,7 @@ def pop(calls: CallContext, key: Key, default: Any) -> Flow[Any]:
         return (b"", m.DELETE) if read.values else None
 
     params = calls.put_params(flags=calls.conditional_availability | m.RESERVE)
-    yield from read_modify_write(calls, key, choose, params, calls.deadline_ms(), False)
+    yield from read_modify_write(calls, key, choose, params, calls.deadline_ms())
     if current[0] is not MISSING:
         return current[0]
     if default is MISSING:
@@ -166,9 +203,7 @@ def setdefault(calls: CallContext, key: Key, value: Any) -> Flow[Any]:
         return None if read.values else (payload, 0)
 
     params = calls.put_params()
-    with_siblings = yield from read_modify_write(
-        calls, key, choose, params, calls.deadline_ms(), False
-    )
+    with_siblings = yield from read_modify_write(calls, key, choose, params, calls.deadline_ms())
     if with_siblings is None:
         return current[0]
     _, response = with_siblings
@@ -181,14 +216,14 @@ def read_modify_write(
     choose: Choose,
     params: PutParams,
     until: int,
-    can_merge: bool,
+    may_force: Callable[[ValuesResponse, bool], bool] = lambda *_: False,
     has_default: bool = False,
 ) -> Flow[tuple[Op, m.PutOk] | None]:
     """Read a key and write what `choose` returns, choosing again if the key has changed.
 
-    Returns the put and its response if it has siblings. With `can_merge`, a call that keeps losing
-    the race writes a sibling instead of raising Overtaken, except under last write wins. The read
-    may degrade if the write may, and with `has_default` it needs no replica.
+    Returns the put and its response if it has siblings. If `may_force` agrees, a call that keeps
+    losing the race writes a sibling instead of raising Overtaken, except under last write wins. The
+    read may degrade if the write may, and with `has_default` it needs no replica.
     """
     full, contexts, ticket = calls.full_key(key), calls.context_cache(), QueueTicket()
     began = logical_time()
@@ -203,7 +238,7 @@ def read_modify_write(
         if read.degraded:  # looking for a quorum again would use up the remaining time
             params = params.with_flags(m.DEGRADE)
         latest: ValuesResponse = read
-        mode, rounds, can_merge = m.AUTO, 0, can_merge and not read.last_write_wins
+        mode, rounds = m.AUTO, 0
         while True:
             context = latest.context
             contexts.read(full, began, context, op.ended_ms, len(latest.values))
@@ -227,7 +262,7 @@ def read_modify_write(
                 return (op, response) if response.values else None
             if op.maybe_applied:
                 # Choosing again would apply the change twice if the first attempt was stored.
-                if not can_merge:
+                if read.last_write_wins or not may_force(response, True):
                     writing.record_unknown_outcome(calls, op, contexts)
                     raise _overtaken(op, rounds, "one attempt may have been stored", True)
                 op = next_round(op, op.context, m.CAUSAL, op.flags & ~m.IF_SAME)
@@ -235,7 +270,7 @@ def read_modify_write(
                 writing.record_write(calls, key, full, op, response, contexts)
                 return (op, response) if response.values else None
             if is_last_round(op, began_ms):
-                if not can_merge:
+                if read.last_write_wins or not may_force(response, False):
                     raise _overtaken(op, rounds, "nothing was stored", False)
                 mode = m.CAUSAL
             latest = response

@@ -7,15 +7,21 @@ from typing import Any
 from dynamo.client import merge as merges
 from dynamo.client.calls import writing
 from dynamo.client.calls.call_context import CallContext
-from dynamo.client.calls.merging import call_merge
+from dynamo.client.calls.merging import call_merge, encode_derived
 from dynamo.client.calls.responses import (
     Identical,
     ValuesResponse,
 )
 from dynamo.client.merge import Merge
+from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
 
 Key = SortKey
+
+NEEDS_NEWER_CLASS = (
+    "They have fields that this bucket's class does not declare, and so cannot merge. Get the key "
+    "with the newer class, or call .resolve(value), which erases those fields"
+)
 
 
 def single_value(
@@ -51,3 +57,19 @@ def merge_siblings(
         raise writing.conflict_error(calls, key, siblings, response, maybe_applied, hint) from None
     calls.driver.metrics.merges += 1
     return merged
+
+
+def payloads_of(values: list[Any]) -> list[bytes]:
+    """Return the payloads of a response's values."""
+    return [value[m.VALUE_PAYLOAD] for value in values]
+
+
+def encode_replacement(
+    calls: CallContext, key: Key, value: Any, read: ValuesResponse, merge: Merge
+) -> bytes:
+    """Encode a value that was computed from a response, or raise ConflictError."""
+    try:
+        return encode_derived(calls.coder, key, value, payloads_of(read.values), merge)
+    except merges.Undecided:
+        siblings = calls.decode_all(key, read.values)
+        raise writing.conflict_error(calls, key, siblings, read, False, NEEDS_NEWER_CLASS) from None
