@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any, Literal, Self, overload
@@ -13,7 +14,7 @@ from dynamo.client.calls.view import View
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import Seconds, seconds_ms
 from dynamo.integrations.connections import Location, Store, bucket_name, web_view
-from dynamo.integrations.sessions import BUCKET, Cookie, SessionDict, WebSession
+from dynamo.integrations.sessions import BUCKET, Cookie, SessionDict, WebSession, check_separation
 from dynamo.integrations.threads import in_thread
 
 Scope = MutableMapping[str, Any]
@@ -131,6 +132,8 @@ class SessionMiddleware:
             self._store = web_view(store, name, options)
         else:
             self._store = Location(store, BUCKET, options)
+            if not store and not self._store.is_bucket_named:
+                check_separation(os.environ.get("DYNAMO_URL"))
         self._name = session_cookie
         self._lifetime = MAX_AGE if max_age is None else -(-seconds_ms("max_age", max_age) // 1000)
         self._expiry = "" if max_age is None else f"; Max-Age={self._lifetime}"

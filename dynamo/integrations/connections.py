@@ -61,17 +61,17 @@ class Location:
     def __init__(
         self, store: Store, default_bucket: str, options: ClientOptions | None = None
     ) -> None:
-        self.bucket = default_bucket
+        named = ""
         self._target: Bucket[Any] | str
         if isinstance(store, Bucket):
             self._target = store
-            self.bucket = bucket_name(store.name, default_bucket)
+            named = bucket_name(store.name, "")
         elif isinstance(store, str | os.PathLike | None):
             self._target = target = os.fspath(store or os.environ.get("DYNAMO_URL") or DEFAULT_URL)
             if is_address(target):
                 parse_url(target)
                 if store:  # a bucket in DYNAMO_URL is meant for the application's own data
-                    self.bucket = unquote(urlsplit(target).path[1:]) or default_bucket
+                    named = unquote(urlsplit(target).path[1:])
         else:
             raise ConfigurationError(
                 f"expected a URL, a directory or a blocking client's bucket, not {store!r:.60}"
@@ -84,7 +84,8 @@ class Location:
         with_keywords(Options(), given)
         if is_directory:
             given |= {"cache": cache, "max_cache_bytes": cache_bytes}
-        self.bucket = given.pop("bucket", self.bucket)
+        self.is_bucket_named = bool(named) or "bucket" in given
+        self.bucket = given.pop("bucket", named or default_bucket)
         if isinstance(store, Bucket):
             for_view(Options(), given)  # its connection options cannot be changed
         self._view_options = {name: given.pop(name) for name in PER_VIEW if name in given}

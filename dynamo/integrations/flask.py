@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import warnings
 from typing import Any
+from weakref import WeakSet
 
 from flask import Flask, Request, Response
 from flask.sessions import (
@@ -14,16 +15,23 @@ from flask.sessions import (
     session_json_serializer,
 )
 
+from dynamo.client.errors import ConfigurationError
 from dynamo.integrations.connections import Location, Store
-from dynamo.integrations.sessions import BUCKET, Cookie, Serializer, SessionDict, WebSession
+from dynamo.integrations.sessions import (
+    BUCKET,
+    Cookie,
+    Serializer,
+    SessionDict,
+    WebSession,
+    check_separation,
+)
 
-# Settings that a reader of Flask-Session's or Flask-Caching's manual would expect to apply.
+# Settings that a reader of Flask-Session's manual would expect to apply.
 IGNORED_SETTINGS = {
     "SESSION_KEY_PREFIX": "give each application its own bucket",
     "SESSION_SERIALIZATION_FORMAT": "set the interface's `serializer`",
     "SESSION_ID_LENGTH": "ids have 160 random bits",
     "SESSION_USE_SIGNER": "the cookie holds only a random id",
-    "DYNAMO_URL": "pass it to DynamoSessionInterface",
 }
 
 
@@ -43,15 +51,30 @@ class DynamoSessionInterface(SessionInterface):
 
     def __init__(self, store: Store = None, **options: Any) -> None:
         self._location = Location(store, BUCKET, options)
-        self._unchecked = dict(IGNORED_SETTINGS)  # until the first request
-        if store is not None or "DYNAMO_URL" in os.environ:
-            del self._unchecked["DYNAMO_URL"]
+        self._has_store = bool(store)
+        self._environment_url = os.environ.get("DYNAMO_URL")
+        self._checked_apps: WeakSet[Flask] = WeakSet()
+        if not self._has_store and not self._location.is_bucket_named:
+            check_separation(self._environment_url)
 
-    def open_session(self, app: Flask, request: Request) -> DynamoSession:
-        unchecked, self._unchecked = self._unchecked, {}
-        for name, advice in unchecked.items():
+    def _check_settings(self, app: Flask) -> None:
+        """Flask shows its settings to a session interface only with a request."""
+        url = None if self._has_store else app.config.get("DYNAMO_URL")
+        if url and not self._environment_url:
+            raise ConfigurationError(
+                "sessions would use the default ring, and not DYNAMO_URL in Flask's configuration",
+                hint="Pass the URL to DynamoSessionInterface",
+            )
+        if not self._location.is_bucket_named:
+            check_separation(url, app.config.get("SESSION_KEY_PREFIX"))
+        self._checked_apps.add(app)
+        for name, advice in IGNORED_SETTINGS.items():
             if app.config.get(name):
                 warnings.warn(f"dynamo sessions ignore the setting {name}: {advice}", stacklevel=1)
+
+    def open_session(self, app: Flask, request: Request) -> DynamoSession:
+        if app not in self._checked_apps:
+            self._check_settings(app)
         stored = WebSession(
             self._location.open(),
             request.cookies.get(self.get_cookie_name(app)),
@@ -74,6 +97,8 @@ class DynamoSessionInterface(SessionInterface):
         refresh = sliding and stored.is_refresh_due(session)
         if session.modified or refresh or stored.is_dirty(session):
             cookie = stored.run(stored.commit(session))
+        elif hasattr(app, "login_manager"):
+            cookie = Cookie.KEEP  # Flask-Login may have changed the id during this request
         else:
             cookie = Cookie.SET if sliding else Cookie.KEEP
         if cookie is Cookie.KEEP:

@@ -38,12 +38,14 @@ from dynamo.client.calls.responses import with_degraded
 from dynamo.client.calls.view import View
 from dynamo.client.errors import (
     CodecError,
+    ConfigurationError,
     OperationError,
     Overtaken,
     QuorumTimeout,
     QuorumUnavailable,
 )
 from dynamo.core.values.web_session import Field, Record, merge, without_old_removals
+from dynamo.integrations.connections import Location, bucket_name, joined
 from dynamo.integrations.session_records import Stored, read, read_everywhere, write, write_fields
 
 log = logging.getLogger("dynamo.integrations")
@@ -55,6 +57,10 @@ REFRESH_MS_MAX = 3_600_000
 SAVE_ATTEMPTS = 10  # of a large session; the last one may add a sibling
 UNVERIFIED_MAX = 8  # per session; each costs a load up to two more reads
 COOKIE_IDS_MAX = 4  # each costs a load one read
+USER_FIELD = "_user_id"  # of Flask-Login, Flask-Security and Starlette-Login
+# These libraries never ask for a new id. The other fields record that the user has entered the
+# password again, or has passed the first of two factors.
+LOGIN_FIELDS = (USER_FIELD, "_fresh", "tf_user_id")
 _ID = re.compile(r"[A-Za-z0-9_-]{8,128}")
 
 
@@ -91,6 +97,24 @@ class SessionDict(dict[str, Any]):
     def regenerate(self) -> None:
         """Move the fields to a new id. Call this at login to prevent session fixation."""
         self.regenerated = True
+
+
+def check_separation(url: object, key_prefix: object = None, option: str = "bucket") -> None:
+    """Refuse a DYNAMO_URL or SESSION_KEY_PREFIX that only appears to separate applications.
+
+    This is for a backend without a bucket of its own, which `option` would give it.
+    """
+    bucket = BUCKET
+    with suppress(ConfigurationError):  # whatever uses an invalid URL reports it
+        bucket = bucket_name(Location(joined(url), BUCKET).bucket, BUCKET)
+    if key_prefix or bucket != BUCKET:
+        setting = "SESSION_KEY_PREFIX" if key_prefix else f"the bucket {bucket!r} in DYNAMO_URL"
+        raise ConfigurationError(
+            f"{setting} does not apply to web sessions, so applications on this ring would accept "
+            "each other's logins",
+            hint=f"Name the session bucket. {option}={BUCKET!r} keeps all current logins. Give "
+            "every other application a different name, which logs its users out",
+        )
 
 
 def is_id(text: object) -> TypeGuard[str]:
@@ -332,13 +356,18 @@ class WebSession:
         """Store the outcome of a request."""
         if session.cleared:
             yield from self.revoke()
+        login = {name: value for name, value in session.items() if name in LOGIN_FIELDS and value}
+        changes = self._changes(login)
+        is_login = session.regenerated or any(name in changes for name in login)
         if self.live:
             try:
-                yield from self.rotate(session) if session.regenerated else self.save(session)
+                yield from self.rotate(session) if is_login else self.save(session)
             except SessionEnded:
+                if USER_FIELD in changes and USER_FIELD not in login:
+                    yield from self.revoke()  # a logout also applies to the session's new id
                 return Cookie.KEEP  # the browser may have the cookie of a newer login by now
         elif session:
-            if session.regenerated:
+            if is_login:
                 self.drop_all_ids()
             yield from self.create(session)
         else:

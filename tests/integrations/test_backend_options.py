@@ -210,7 +210,7 @@ def test_flask_caching_settings_of_the_redis_backend() -> None:
 
 
 def test_settings_of_flask_session() -> None:
-    app = flask_app(FakeClient())
+    app = flask_app(FakeClient().bucket("shop-sessions"))
     app.config.update(SESSION_PERMANENT=True, SESSION_KEY_PREFIX="shop:")
     browser = app.test_client()
     with pytest.warns(UserWarning, match="SESSION_KEY_PREFIX"):

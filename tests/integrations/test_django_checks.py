@@ -43,25 +43,30 @@ for cache in caches.all():
 MANAGE = "from django.core.management import execute_from_command_line; execute_from_command_line()"
 
 
-def run(directory, settings, *arguments, url=""):
+def run(directory, settings, *arguments, url="", fails=False):
     (directory / "settings.py").write_text(SETTINGS + settings)
     (directory / "manage.py").write_text(MANAGE)
     (directory / "engine.py").write_text("from dynamo.integrations.django.sessions import *")
     env = {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(ROOT), "DYNAMO_URL": url}
     command = [sys.executable, "-W", "error", *arguments]
     done = subprocess.run(
-        command, cwd=directory, env=os.environ | env, capture_output=True, text=True, check=True
+        command, cwd=directory, env=os.environ | env, capture_output=True, text=True
     )
+    assert bool(done.returncode) == fails, done.stderr
     return done.stderr
 
 
 @pytest.mark.parametrize(
-    ("settings", "url", "warns"),
+    ("settings", "url", "fails"),
     [
         (f"DYNAMO_URL = '{STAGING}?timeout=2s'", "", True),
         ("", STAGING, True),
         ("SESSION_ENGINE = 'engine'", STAGING, True),
+        ("SESSION_KEY_PREFIX = 'blog:'", "", True),
+        ("DYNAMO_SESSION_BUCKET = None", STAGING, True),
+        (f"DYNAMO_SESSION_BUCKET = None; DYNAMO_URL = '{STAGING}'", "", False),
         ("DYNAMO_SESSION_BUCKET = 'sessions'", STAGING, False),
+        ("DYNAMO_SESSION_OPTIONS = {'bucket': 'logins'}", STAGING, False),
         ("SESSION_ENGINE = 'django.contrib.sessions.backends.db'", STAGING, False),
         ("DYNAMO_URL = 'dynamo://127.0.0.1:1'", STAGING, False),
         ("DYNAMO_URL = 'dynamo://127.0.0.1:1/sessions'", "", False),
@@ -69,10 +74,10 @@ def run(directory, settings, *arguments, url=""):
         ("", "", False),
     ],
 )
-def test_an_ignored_bucket_is_reported(tmp_path, settings, url, warns):
-    output = run(tmp_path, settings, "manage.py", "check", url=url)
-    assert output.count("dynamo.W001") == warns
-    assert ("DYNAMO_SESSION_BUCKET" in output) == warns
+def test_an_ignored_bucket_is_an_error(tmp_path, settings, url, fails):
+    output = run(tmp_path, settings, "manage.py", "check", url=url, fails=fails)
+    assert output.count("dynamo.E001") == fails
+    assert ("DYNAMO_SESSION_BUCKET='sessions'" in output) == fails
 
 
 @pytest.mark.parametrize(
@@ -93,9 +98,18 @@ def test_sessions_in_a_cache_that_ignores_errors(tmp_path, engine, alias, has_ap
     assert run(tmp_path, settings, "manage.py", "check").count("dynamo.W002") == warns
 
 
-def test_without_the_app_the_warning_is_logged_at_startup(tmp_path):
-    program = "from django.core.wsgi import get_wsgi_application; get_wsgi_application()"
-    assert "dynamo.W001" in run(tmp_path, "INSTALLED_APPS = []", "-c", program, url=STAGING)
+@pytest.mark.parametrize("settings", ["", "INSTALLED_APPS = []"])
+@pytest.mark.parametrize(
+    "program",
+    [
+        "from django.core.wsgi import get_wsgi_application; get_wsgi_application()",
+        "from django.core.asgi import get_asgi_application; get_asgi_application()",
+        "import engine; engine.SessionStore().create()",
+    ],
+)
+def test_a_server_does_not_start_with_an_ignored_bucket(tmp_path, settings, program):
+    output = run(tmp_path, settings, "-c", program, url=STAGING, fails=True)
+    assert "DYNAMO_SESSION_BUCKET='sessions'" in output
 
 
 @pytest.mark.heavy

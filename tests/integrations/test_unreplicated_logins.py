@@ -115,6 +115,7 @@ def test_django():
 
 
 def check_django_deletes_only_a_cookie_that_is_known_to_be_invalid():
+    from django.contrib.sessions.backends.base import SessionBase
     from django.test import override_settings
 
     from dynamo.integrations.django.sessions import SessionStore
@@ -140,6 +141,16 @@ def check_django_deletes_only_a_cookie_that_is_known_to_be_invalid():
             assert (len(session.session_key), session.is_empty()) == (40, False)
             session.save()
             assert ids_in(session.session_key)[1:] == [key]
+            for look in bool, SessionStore.is_empty:
+                session = SessionStore(key)
+                session.get("user")
+                assert bool(session) == (not hasattr(SessionBase, "__bool__"))  # new in Django 6.1
+                look(session)
+                session.save()
+                assert (len(session.session_key), session.session_key != key) == (40, True)
+                assert session
+                session.save()
+                assert len(session.session_key) == 40
         ring.heal()
         ring.wait_converged()
         assert (expired.visit("us"), expired.cookie, late.visit("us")) == ({}, "", ADA)

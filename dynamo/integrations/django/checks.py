@@ -17,7 +17,7 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.integrations.cache_errors import OPTION
 from dynamo.integrations.connections import Location, joined
 from dynamo.integrations.django import sentry
-from dynamo.integrations.sessions import BUCKET, log
+from dynamo.integrations.sessions import check_separation, log
 
 APP = "dynamo.integrations.django"
 CACHE_ENGINES = [f"django.contrib.sessions.backends.{name}" for name in ("cache", "cached_db")]
@@ -32,10 +32,13 @@ class CheckedCache:
 
 
 def check_session_bucket(**options: Any) -> list[checks.CheckMessage]:
-    """Warn if DYNAMO_URL names a bucket that sessions do not use."""
-    with suppress(ImportError, AttributeError):  # Django reports a wrong SESSION_ENGINE itself
-        if issubclass(import_module(settings.SESSION_ENGINE).SessionStore, CheckedStore):
-            return _ignored_bucket()
+    """Report a session engine that refuses to start without DYNAMO_SESSION_BUCKET."""
+    try:
+        with suppress(ImportError, AttributeError):  # Django reports a wrong SESSION_ENGINE itself
+            if issubclass(import_module(settings.SESSION_ENGINE).SessionStore, CheckedStore):
+                require_session_bucket()
+    except ConfigurationError as error:
+        return [checks.Error(str(error), id="dynamo.E001")]
     return []
 
 
@@ -82,32 +85,26 @@ def check_cache_locations(**options: Any) -> list[checks.CheckMessage]:
     return warnings
 
 
-def log_unless_installed(check: Callable[[], list[checks.CheckMessage]] | None = None) -> None:
+def log_unless_installed(check: Callable[[], list[checks.CheckMessage]]) -> None:
     """Log a warning in a project without the app, whose checks run before this is imported."""
     if apps.ready and not apps.is_installed(APP):
-        for warning in (check or _ignored_bucket)():
+        for warning in check():
             if not warning.is_silenced():
                 log.warning("%s", warning)
 
 
-def _ignored_bucket() -> list[checks.CheckMessage]:
-    url = getattr(settings, "DYNAMO_URL", None) or os.environ.get("DYNAMO_URL")
-    try:
-        bucket = Location(joined(url), BUCKET).bucket
-    except ConfigurationError:
-        return []  # the first use of a session raises it
-    if bucket == BUCKET or hasattr(settings, "DYNAMO_SESSION_BUCKET"):
-        return []
-    message = (
-        f"Sessions ignore the bucket {bucket!r} in DYNAMO_URL. They are stored in the bucket "
-        f"{BUCKET!r}, which other sites on this ring may share, because DYNAMO_SESSION_BUCKET is "
-        "not set."
-    )
-    hint = (
-        f"Set DYNAMO_SESSION_BUCKET = {f'{bucket}-{BUCKET}'!r} to separate them, which logs all "
-        f"users out, or DYNAMO_SESSION_BUCKET = {BUCKET!r} to keep them where they are."
-    )
-    return [checks.Warning(message, hint=hint, id="dynamo.W001")]
+def require_session_bucket() -> None:
+    """Raise ConfigurationError if only settings that sessions ignore separate this project."""
+    options = getattr(settings, "DYNAMO_SESSION_OPTIONS", {})
+    bucket = options.get("bucket", getattr(settings, "DYNAMO_SESSION_BUCKET", ""))
+    url = getattr(settings, "DYNAMO_URL", None)
+    if bucket is None and url:  # the setting DYNAMO_URL then selects the bucket
+        with suppress(ConfigurationError):
+            bucket = Location(joined(url), "").bucket
+    if not bucket:
+        url = url or os.environ.get("DYNAMO_URL")
+        prefix = getattr(settings, "SESSION_KEY_PREFIX", None)
+        check_separation(url, prefix, "DYNAMO_SESSION_BUCKET")
 
 
 checks.register(check_session_bucket, checks.Tags.security)

@@ -6,6 +6,7 @@ that sequence makes `session_key` the whole cookie, which may list ids that this
 
 from __future__ import annotations
 
+from django.apps import apps
 from django.conf import settings
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
 
@@ -14,7 +15,9 @@ from dynamo.integrations.django import checks
 from dynamo.integrations.django.async_methods import threaded
 from dynamo.integrations.sessions import BUCKET, Data, SessionEnded, WebSession, ids_in, is_id
 
-checks.log_unless_installed()
+# A production server runs no system checks, but its session middleware imports this at startup.
+if apps.ready and not settings.SESSION_ENGINE.startswith("django.contrib."):
+    checks.require_session_bucket()
 
 
 class SessionStore(checks.CheckedStore, SessionBase):
@@ -34,6 +37,7 @@ class SessionStore(checks.CheckedStore, SessionBase):
         self._cleared = False
 
     def _open(self, key: str | None) -> WebSession:
+        checks.require_session_bucket()
         bucket = getattr(settings, "DYNAMO_SESSION_BUCKET", BUCKET)
         options = {"bucket": bucket, **getattr(settings, "DYNAMO_SESSION_OPTIONS", {})}
         location = Location(joined(getattr(settings, "DYNAMO_URL", None)), BUCKET, options)
@@ -61,8 +65,12 @@ class SessionStore(checks.CheckedStore, SessionBase):
 
     def is_empty(self) -> bool:
         """Whether the cookie can be deleted, which it cannot while another site may know its id."""
-        self._is_responding = True
+        self._is_responding = self.modified or settings.SESSION_SAVE_EVERY_REQUEST
         return bool(super().is_empty()) and not (self._opened and self._opened.cookie)
+
+    def __bool__(self) -> bool:
+        # Since Django 6.1, the base class calls `is_empty`, which would affect the next `save`.
+        return not (hasattr(SessionBase, "__bool__") and super().is_empty())
 
     def exists(self, session_key: str | None) -> bool:
         stored = self._open(session_key)
