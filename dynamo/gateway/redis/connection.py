@@ -19,7 +19,7 @@ from typing import cast
 from dynamo.client.deadlines import now_ms
 from dynamo.gateway import limits, metrics
 from dynamo.gateway.call import WorkerState
-from dynamo.gateway.redis import replies
+from dynamo.gateway.redis import refusals, replies
 from dynamo.gateway.redis.calls import Rejection, RingCall
 from dynamo.gateway.redis.output import CHUNK_BYTES, Output
 from dynamo.gateway.redis.parser import InvalidRequest, OversizedRequest, Parser, request_size
@@ -65,6 +65,7 @@ class Connection(asyncio.Protocol):
         self._slot_bytes = 0
         self._shared_slots = 0
         self._start_offset = 0  # of the last command, or of the MULTI of its transaction
+        self._replied_offset = 0  # the end of the input when the last reply was sent
         self._output = Output()
         self.held_bytes = 0  # its share of the worker's budget
         self._stalled_s = 0
@@ -236,11 +237,13 @@ class Connection(asyncio.Protocol):
                 if request is None:
                     return True
                 outcome = session.execute(request)
+                if isinstance(outcome, Rejection) and refusals.is_django_redis_increment(request):
+                    self._prevent_fallback(outcome.error)
             except OversizedRequest as error:
                 outcome = session.reject_oversized(error)
             except InvalidRequest as error:
                 outcome = error
-            self._is_finishing = session.has_quit or isinstance(outcome, InvalidRequest)
+            self._is_finishing |= session.has_quit or isinstance(outcome, InvalidRequest)
             if session.client is not None:
                 self._stalled_s = 0
             if not is_queuing:
@@ -255,6 +258,16 @@ class Connection(asyncio.Protocol):
             else:
                 self._set_reply(slot, outcome)
         return False
+
+    def _prevent_fallback(self, error: ReplyError) -> None:
+        """Use an error that django-redis does not hide, unless the command is in a pipeline.
+
+        redis-py treats NOAUTH as a lost connection, and would send a whole pipeline again.
+        """
+        parser = self._parser
+        if not self._slots and parser.start >= self._replied_offset and parser.is_empty:
+            error.code = "NOAUTH"
+            self._is_finishing = True  # later commands of a pipeline may still be on their way
 
     def _start(self, slot: Slot, call: RingCall) -> None:
         requests = self._worker.requests
@@ -323,6 +336,7 @@ class Connection(asyncio.Protocol):
         slots, output = self._slots, self._output
         while slots and (reply := slots[0].reply) is not None:
             slot = slots.popleft()
+            self._replied_offset = self._parser.received
             self._slot_bytes -= slot.size
             self._shared_slots -= slot.is_shared
             if slot.failure is not None:

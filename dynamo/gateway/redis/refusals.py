@@ -35,10 +35,12 @@ def refusal(request: list[bytes]) -> ReplyError:
     name = request[0].lower()
     if name not in REASONS:
         return refused(f"unknown command '{shown(request[0])}': see `dynamo docs redis`")
-    # If EVAL gets an ordinary error, django-redis increments with GET and SET, which miscounts.
-    # redis-py raises NOAUTH as another class of exception, which reaches the application.
-    code = "NOAUTH" if name == b"eval" else UNSUPPORTED
-    return refused(f"{name.decode().upper()} is not supported: {REASONS[name]}", code)
+    return refused(f"{name.decode().upper()} is not supported: {REASONS[name]}")
+
+
+def is_django_redis_increment(request: list[bytes]) -> bool:
+    """After an ordinary error of this script, django-redis miscounts with GET and SET."""
+    return request[0].lower() == b"eval" and b"redis.call('INCRBY'" in b"".join(request[1:2])
 
 
 def not_a_lock(condition: str) -> ReplyError:

@@ -87,7 +87,7 @@ def test_each_refusal_says_why(redis):
     assert not REASONS.keys() & COMMANDS.keys()
     for name in REASONS:
         error = redis(name, "k", 0)
-        assert error.code == ("NOAUTH" if name == b"eval" else "UNSUPPORTED")
+        assert error.code == "UNSUPPORTED"
         assert REASONS[name] in error.text
 
 

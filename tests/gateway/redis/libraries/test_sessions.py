@@ -106,7 +106,7 @@ def test_phpredis_runs_commands_and_throws_for_refused_ones(port, tmp_path):
         "oversized": "UNSUPPORTED",
         "transfer": "UNSUPPORTED",
         "nx": "UNSUPPORTED",
-        "eval": "NOAUTH",
+        "eval": "UNSUPPORTED",
         "hash": "UNSUPPORTED",
         "afterwards": ["2", False],
     }
