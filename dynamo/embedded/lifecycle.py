@@ -2,7 +2,8 @@
 
 A ring with a path is shared. Its first user starts it, later users in any process join it, and the
 nodes stop when the last user leaves (see `sharing`). All users have the same control over it. A
-ring without a path belongs to one process, whose forks can use it while that process is running.
+ring without a path belongs to one process, whose forks and workers can use it until that process
+closes it. Its directory exists from the start, because a worker may be the first to open it.
 
 Each node is a child of the process that started it, and outlives it only if other users remain.
 """
@@ -13,12 +14,11 @@ import gc
 import os
 import random
 import shutil
-import tempfile
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -30,7 +30,7 @@ from dynamo.client.drivers.sockets import read_key
 from dynamo.client.errors import ConfigurationError, ConnectionFailed
 from dynamo.client.origin import after_atexit
 from dynamo.core.base import reports
-from dynamo.embedded import access_keys, copies, data_checks, layout
+from dynamo.embedded import access_keys, copies, data_checks, layout, temporary
 from dynamo.embedded.layout import HOST, NodeEntry
 from dynamo.embedded.pidfile import namespace
 from dynamo.embedded.processes import (
@@ -109,7 +109,13 @@ class RingLifecycle:
         self._supervisor: Supervisor | None = None
         self._opening = threading.RLock()
         self._is_open = self._is_entered = self._was_closed = False
+        self._temporary_path: Path | None = None
         _rings.add(self)
+        if path is None:
+            options = {x: y for x, y in self._options.items() if x not in ("log", "log_level")}
+            self._call_id = temporary.current_call_id((count, durability, options, zones, sites))
+            if not any(temporary.parent_directories(self._call_id)):
+                self._create_temporary()
 
     @property
     def nodes(self) -> list[str]:
@@ -190,27 +196,67 @@ class RingLifecycle:
                 self.open()
 
     def _open(self) -> None:
-        inherited = self._lease
-        self._path = self._given_path or Path(tempfile.mkdtemp(prefix="dynamo-"))
-        make_directory(self._path)
-        data_checks.check_is_not_a_store(self._path)
-        self._lease = lease = RingLease(self._path)
-        self._supervisor = Supervisor(self._path, self._restart) if self._given_path else None
+        inherited = None if self._finalizer else self._lease
+        if self._given_path is None:
+            self._open_temporary()
+        else:
+            self._open_directory(self._given_path)
+        if inherited is not None:
+            inherited.abandon()
+        self._await_ready([name for name in self._reachable() if name in self.nodes])
+
+    def _hold(self, lease: RingLease, path: Path) -> None:
+        """Keep a lease until the ring is closed or garbage-collected, or the process exits."""
+        self._lease = lease
+        self._supervisor = Supervisor(path, self._restart) if self._given_path else None
         _cleanups[lease] = partial(
-            _leave, lease, self._path, self._processes, self._supervisor, os.getpid()
+            _leave, lease, path, self._processes, self._supervisor, os.getpid()
         )
         self._finalizer = weakref.finalize(self, _release, lease)
         self._finalizer.atexit = False  # `atexit` functions may still want to use the ring
         _release_at_exit(os.getpid())
+
+    def _open_directory(self, path: Path) -> None:
+        self._path = path
+        make_directory(path)
+        data_checks.check_is_not_a_store(path)
+        self._hold(lease := RingLease(path), path)
         try:
             self._join_or_create(lease)
         except layout.InUse:
             lease.leave()  # retry, in case only unreferenced Ring objects were using it
             self._finalize_unreferenced()
             self._join_or_create(lease)
-        if inherited is not None:
-            inherited.abandon()
-        self._await_ready([name for name in self._reachable() if name in self.nodes])
+
+    def _create_temporary(self) -> None:
+        self._temporary_path = path = temporary.create_directory(self._call_id)
+        self._hold(lease := RingLease(path), path)
+        lease.create()
+
+    def _join_temporary(self) -> bool:
+        """Become a user of the parent process's directory. Return False if it has none."""
+        paths = [*temporary.parent_directories(self._call_id), self._temporary_path]
+        for path in filter(None, paths):
+            with suppress(FileNotFoundError), (lease := RingLease(path)).locked():
+                if lease.join():
+                    self._hold(lease, path)
+                    self._temporary_path = path
+                    return True
+        return False
+
+    def _open_temporary(self) -> None:
+        is_owner = self._finalizer is not None or not self._join_temporary()
+        if self._finalizer is None:
+            self._create_temporary()
+        assert self._lease is not None
+        self._path, self._lease.is_owner = self._temporary_path, is_owner
+        with self._lease.locked():
+            if members(self.path):
+                self._has_fixed_size = False  # another process may have added nodes
+                self._reload_layout()
+            else:
+                self._lease.terminate_nodes()  # a worker may have died while it started them
+                self._create(copied=False)
 
     @property
     def _key_file(self) -> str:
@@ -563,7 +609,7 @@ class RingLifecycle:
             process.forget()
         if self._lease is not None:
             self._lease.forked()
-        if self._given_path is not None and self._finalizer is not None:
+        if self._finalizer is not None and (self._given_path is not None or self._path is None):
             self._finalizer.detach()
             _cleanups.pop(self._lease, None)
             self._path = self._finalizer = self._supervisor = self._open_transport = None
@@ -585,10 +631,11 @@ def _leave(
         for process in processes.values():
             process.forget()
         return
+    is_last = lease.is_owner
     try:
         if not lease.is_removed:
             with lease.locked(LEAVE_S):
-                if lease.is_last:
+                if is_last := lease.is_last:
                     lease.leave()  # EOF also stops nodes that cannot be signalled from here
                     lease.stop_nodes()
                     for process in processes.values():
@@ -602,7 +649,7 @@ def _leave(
         for process in processes.values():
             process.leave()
         lease.leave()
-    if supervisor is None:  # a temporary ring
+    if supervisor is None and is_last:  # a temporary ring
         shutil.rmtree(path, ignore_errors=True)
 
 

@@ -57,6 +57,7 @@ class RingLease:
         self._read_end = HeldDescriptor()  # the read end, on a file system without named pipes
         self._exclusive_lock = HeldDescriptor()  # the exclusive lock file, on such a file system
         self._seen_version: tuple[int, int] | None = None
+        self.is_owner = False  # of a temporary ring, which ends with its owner despite other users
 
     @contextmanager
     def locked(self, seconds: float = LOCK_S) -> Iterator[None]:
@@ -162,7 +163,7 @@ class RingLease:
     def is_last(self) -> bool:
         """Return whether this is the only user. Check only when leaving: it may drop the shared
         lock."""
-        if self._read_end:
+        if self._read_end or self.is_owner:
             return True
         return bool(self._write_end) and lock(self._user_lock.number, fcntl.LOCK_EX)
 
@@ -182,13 +183,16 @@ class RingLease:
 
     def stop_nodes(self) -> None:
         """Stop every node of the ring and delete the state of this run."""
+        self.terminate_nodes()
+        for name in ("users", "users.lock", "now"):
+            (self._folder / name).unlink(missing_ok=True)
+
+    def terminate_nodes(self) -> None:
         running = [x for x in map(PidFile, self._path.glob("*/node.pid")) if x.runs]
         for process in running:
             process.terminate()
         for process in running:
             process.await_exit(STOP_S)
-        for name in ("users", "users.lock", "now"):
-            (self._folder / name).unlink(missing_ok=True)
 
     def leave(self) -> None:
         """Stop being a user."""
