@@ -356,7 +356,11 @@ class WebSession:
         """Store the outcome of a request."""
         if session.cleared:
             yield from self.revoke()
-        login = {name: value for name, value in session.items() if name in LOGIN_FIELDS and value}
+        login = {
+            name: value
+            for name, value in session.items()
+            if name in LOGIN_FIELDS and value is not None and value is not False
+        }
         changes = self._changes(login)
         is_login = session.regenerated or any(name in changes for name in login)
         if self.live:

@@ -123,9 +123,10 @@ def test_a_logout_wins_over_a_request_that_was_saved_meanwhile(app, logout, othe
     assert browser.visit("show")[0] is None
 
 
+@pytest.mark.parametrize("user", ["ada", 0])
 @pytest.mark.parametrize("field", ["_user_id", "tf_user_id"])
-def test_the_logins_of_starlette_login_and_flask_security_change_the_id(field):
+def test_the_logins_of_starlette_login_and_flask_security_change_the_id(field, user):
     kv = FakeClient()
     old_id = Request(kv).save(cart="tea")
-    new_id = Request(kv, old_id).save(**{field: "ada"})
-    assert (Request(kv, old_id), Request(kv, new_id)) == ({}, {"cart": "tea", field: "ada"})
+    new_id = Request(kv, old_id).save(**{field: user})
+    assert (Request(kv, old_id), Request(kv, new_id)) == ({}, {"cart": "tea", field: user})
