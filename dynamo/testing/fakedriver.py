@@ -10,7 +10,10 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable
+from itertools import count
 from typing import Any, NamedTuple
+
+from msgspec.structs import replace
 
 from dynamo.client import errors
 from dynamo.client.calls.changes import describe_update
@@ -45,6 +48,7 @@ _CODES: dict[type[BaseException], tuple[int, str]] = {
     errors.WrongType: (m.WRONG_TYPE, "the key holds a value of another type"),
     errors.BadContext: (m.BAD_CONTEXT, "the context was made for another key or another cluster"),
 }
+_ring_numbers = count()  # lets a scan refuse the cursor of another fake
 _RING_IS = m.RingIs(
     req=0,
     cluster="fake",
@@ -135,6 +139,7 @@ class FakeTransport:
         self.metrics = ClientMetrics()
         self.engine = None
         self.store = FakeStore()
+        self._ring_is = replace(_RING_IS, ring_id=(next(_ring_numbers),))
         self._waits = FakeWaits(self.clock, self._alarm)
         self.rules: list[Rule] = []
         self.calls: list[Call] = []
@@ -190,7 +195,7 @@ class FakeTransport:
             op.error = outcomes.late(op, now_ms)
         elif op.kind is m.Ring:
             self.clock.at_ms += TAKES_MS
-            op.response = _RING_IS
+            op.response = self._ring_is
         elif op.kind in (m.Status, m.Change):
             self.clock.at_ms += TAKES_MS
             self._apply(op)

@@ -10,6 +10,7 @@ from msgspec.structs import astuple, replace
 
 import dynamo
 import dynamo.sim
+import dynamo.testing
 from dynamo.client.calls.pacing import Pacing
 from dynamo.client.calls.scan import RingFingerprint, ScanWalk, _Listing, from_cursor, to_cursor
 from dynamo.client.deadlines import SystemClock
@@ -821,6 +822,17 @@ def test_cursor_for_a_different_partition_count_is_rejected(manual_ring):
 )
 def test_rings_differ_in_their_tags_or_in_all_of_their_founders(one, other, differs):
     assert one.differs_from(other) is other.differs_from(one) is differs
+
+
+def test_fake_and_simulated_rings_refuse_each_others_cursors():
+    with dynamo.sim.Ring(nodes=1) as one, dynamo.sim.Ring(nodes=1) as two:
+        fakes = dynamo.testing.FakeClient(), dynamo.testing.FakeClient()
+        for kv, other in (one.client(), two.client()), fakes:
+            kv.put_many({"a": 1, "b": 2})
+            next(scan := kv.scan())
+            assert len(list(kv.scan(after=scan.cursor))) == 1
+            with pytest.raises(ConfigurationError, match="another ring"):
+                next(other.scan(after=scan.cursor))
 
 
 def test_read_ahead_is_bounded_by_bytes():

@@ -19,9 +19,12 @@ import random
 import threading
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
+from itertools import count
 from statistics import median_low
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
+
+from msgspec.structs import replace
 
 from dynamo.client.api.virtual import VirtualAsyncClient, VirtualClient
 from dynamo.client.calls.converged import ConvergenceProgress
@@ -31,6 +34,7 @@ from dynamo.client.errors import ClientClosed
 from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_codec
 from dynamo.client.protocol.op import Op
 from dynamo.core.admin import lag_reports
+from dynamo.core.base import messages as m
 from dynamo.sim.harness import failure_report, seeding
 from dynamo.sim.harness.impairments import ImpairableCluster
 from dynamo.sim.harness.scheduler import TurnScheduler
@@ -74,6 +78,7 @@ class Ring(ImpairableCluster, Clock):
         self._scheduler: TurnScheduler | None = None
         self._busy = threading.Lock()
         self._names: dict[str, int] = {}
+        self._number = next(_ring_numbers)
 
     def __enter__(self) -> Self:
         if self._is_open:
@@ -340,7 +345,13 @@ class _RingTransport:
 
     def begin(self, op: Op, ended: Callable[[Op], None]) -> None:
         self.clock._check_open()
-        self.line.send(op, ended)
+        self.line.send(op, partial(self._identify, ended) if op.kind is m.Ring else ended)
+
+    def _identify(self, ended: Callable[[Op], None], op: Op) -> None:
+        """Let a scan tell simulated rings apart, which all have the same name and secret."""
+        if isinstance(op.response, m.RingIs):
+            op.response = replace(op.response, ring_id=(self.clock._number,))
+        ended(op)
 
     def begin_all(self, ops: list[Op], ended: Callable[[Op], None]) -> None:
         with self.line.grouping():
@@ -361,6 +372,7 @@ class _RingTransport:
         return loop.create_future()
 
 
+_ring_numbers = count()
 _WRONG_THREAD = (
     "a simulated ring is used by one thread at a time, or by the functions of ring.run(): virtual "
     "time cannot be shared between independent threads"
