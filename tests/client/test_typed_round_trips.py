@@ -184,7 +184,8 @@ def test_conversions_that_lose_nothing_are_accepted(codec):
     assert round_trip(Event, Event(repeated)).at.timestamp() == repeated.timestamp()
     assert round_trip(Job, Job(steps=[1], limit=2)) == Job(steps=(1,), limit=2.0)
     assert round_trip(dict, {"cart": Cart(currency="EUR")}) == {"cart": {"currency": "EUR"}}
-    assert round_trip(Any, make_dataclass("Point", ["x"])(1)) == {"x": 1}
+    with pytest.raises(dynamo.CodecError, match="`at`"):
+        round_trip(dict[str, Any], {"at": make_dataclass("Point", ["x"])(1)})
     assert round_trip(Account, Account()).failures == 0
     assert round_trip(Box, Box[int](item=1)) == round_trip(Box[int], Box(item=1)) == Box(item=1)
 

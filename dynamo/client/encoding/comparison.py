@@ -3,8 +3,8 @@
 `==` is not enough: it names no field, NaN does not equal itself, a class may compare by identity,
 and a `time` in a named zone equals the same time without a zone.
 
-Some changes of class lose nothing, and are no difference: a dict is read as the declared class, a
-list as the declared tuple or set, and a dataclass or Struct in an untyped field as a dict.
+Some changes of class lose nothing, and are no difference: a dict is read as the declared class, and
+a list as the declared tuple or set.
 """
 
 from __future__ import annotations
@@ -121,8 +121,6 @@ def _column(values: list[Any], name: str) -> list[Any]:
 def _fields(given: Any, read: Any, layout: Layout) -> Parts | None:
     names = layout.compared
     mine = map(getattr, repeat(given), names, repeat(ABSENT))
-    if type(read) is dict and not layout.is_model:
-        return zip(names, mine, [read.get(layout.names[n][0], ABSENT) for n in names], strict=True)
     parts = zip(names, mine, map(getattr, repeat(read), names, repeat(ABSENT)), strict=True)
     if type(read) is not type(given) and given != read:  # a generic model has several classes
         lost = [part for part in parts if part[2] is ABSENT]  # the fields of a subclass
