@@ -85,6 +85,7 @@ HARNESS = "dynamo.sim.harness"
 # storage and the codec, but start no thread and read no clock.
 CALLERS = (
     *("dynamo.client.causality.callers", "dynamo.client.causality.webrequests"),
+    "dynamo.client.causality.scopes",
     *("dynamo.client.calls.guarantees", "dynamo.client.calls.changes"),
 )
 # Check the claims of the admin tools, and inject bugs into them.

@@ -1,7 +1,8 @@
 """`with dynamo.deadline(seconds):` sets one time limit for all calls inside, including retries.
 
 Blocks can be nested, and an inner block can only shorten the limit. The limit is a context
-variable, so asyncio tasks started inside the block inherit it.
+variable, so asyncio tasks started inside the block inherit it. It ends with the block, also in such
+copies of the context: a server can start later requests from one.
 
 Simulated rings and fake clients have virtual clocks. A block limits their calls too, each measured
 on its own clock.
@@ -12,13 +13,25 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from contextvars import ContextVar, Token
+from dataclasses import dataclass
 from types import TracebackType
-from typing import NamedTuple
 from weakref import WeakSet
 
 from dynamo.client.options import Seconds, seconds_ms
 
-_until_ms: ContextVar[int | None] = ContextVar("dynamo_deadline", default=None)
+
+@dataclass(slots=True)
+class _Block:
+    """The deadline of one block, on the system's clock and on each existing virtual clock."""
+
+    duration_ms: int
+    until_ms: int
+    virtual_until_ms: Mapping[Clock, int]
+    has_ended: bool = False
+
+
+_blocks: ContextVar[tuple[_Block, ...]] = ContextVar("dynamo_deadlines", default=())
+_clocks: WeakSet[Clock] = WeakSet()
 
 
 class Clock:
@@ -35,29 +48,11 @@ class Clock:
     def until_ms(self, timeout_ms: int) -> int:
         """The deadline, on this clock, of an operation that starts now."""
         end_ms = self.now_ms + timeout_ms
-        limits = _virtual.get()
-        if limits is None:
-            return end_ms
-        # A clock created inside the block started at 0 no earlier than the block did.
-        return min(end_ms, limits.of.get(self, limits.longest_ms))
-
-
-class _Limits(NamedTuple):
-    """A block's deadline on each existing virtual clock; `longest_ms` on later clocks."""
-
-    longest_ms: int
-    of: Mapping[Clock, int]
-
-
-_clocks: WeakSet[Clock] = WeakSet()
-_virtual: ContextVar[_Limits | None] = ContextVar("dynamo_virtual_deadline", default=None)
-
-
-def _limits(ms: int) -> _Limits:
-    """Return the limits of a block of `ms`, nested in the current block."""
-    outer = _virtual.get()
-    longest_ms = ms if outer is None else min(ms, outer.longest_ms)
-    return _Limits(longest_ms, {clock: clock.until_ms(ms) for clock in list(_clocks)})
+        for block in _blocks.get():
+            if not block.has_ended:
+                # A clock created inside the block started at 0 no earlier than the block did.
+                end_ms = min(end_ms, block.virtual_until_ms.get(self, block.duration_ms))
+        return end_ms
 
 
 # This clock advances while the machine is suspended. Otherwise, after a laptop resumes, its
@@ -65,16 +60,26 @@ def _limits(ms: int) -> _Limits:
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", -1))  # -1: Windows
 
 
-def now_ms() -> int:
-    """The clock of both drivers."""
-    return (time.monotonic_ns() if _CLOCK == -1 else time.clock_gettime_ns(_CLOCK)) // 1_000_000
+if _CLOCK == -1:
+
+    def now_ms() -> int:
+        """The clock of both drivers."""
+        return time.monotonic_ns() // 1_000_000
+
+else:
+
+    def now_ms() -> int:
+        """The clock of both drivers."""
+        return time.clock_gettime_ns(_CLOCK) // 1_000_000
 
 
 def until_ms(timeout_ms: int) -> int:
     """The deadline of an operation that starts now."""
     end_ms = now_ms() + timeout_ms
-    block_ms = _until_ms.get()
-    return end_ms if block_ms is None or end_ms < block_ms else block_ms
+    for block in _blocks.get():
+        if not block.has_ended:
+            end_ms = min(end_ms, block.until_ms)
+    return end_ms
 
 
 class SystemClock:
@@ -96,11 +101,13 @@ class deadline:  # noqa: N801 - used as a statement
 
     def __init__(self, seconds: Seconds) -> None:
         self._ms = seconds_ms("deadline", seconds)
-        self._tokens: list[tuple[Token[int | None], Token[_Limits | None]]] = []
+        self._tokens: list[tuple[_Block, Token[tuple[_Block, ...]]]] = []
 
     def __enter__(self) -> deadline:
-        limits = _virtual.set(_limits(self._ms))
-        self._tokens.append((_until_ms.set(until_ms(self._ms)), limits))
+        ms = self._ms
+        block = _Block(ms, now_ms() + ms, {clock: clock.now_ms + ms for clock in list(_clocks)})
+        outer = [outer for outer in _blocks.get() if not outer.has_ended]
+        self._tokens.append((block, _blocks.set((*outer, block))))
         return self
 
     def __exit__(
@@ -109,6 +116,6 @@ class deadline:  # noqa: N801 - used as a statement
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        until, limits = self._tokens.pop()
-        _until_ms.reset(until)
-        _virtual.reset(limits)
+        block, token = self._tokens.pop()
+        block.has_ended = True
+        _blocks.reset(token)

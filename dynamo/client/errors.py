@@ -12,7 +12,7 @@
     │   ├─ StaleRead (TimeoutError)      a session found only data older than it has seen
     │   ├─ Overtaken (TimeoutError)      concurrent writes beat every attempt of a `modify`
     │   ├─ PreconditionFailed            the key no longer matches `if_match`
-    │   ├─ ContextLost                   a write's read context was evicted; opt-in
+    │   ├─ ContextLost                   a write's read context was evicted
     │   ├─ AccessDenied (PermissionError)    the access key is unknown or lacks permission
     │   ├─ Overloaded                    rejected to shed load; .retry_after
     │   ├─ DiskFull                      a node is low on disk space
@@ -48,7 +48,6 @@ from typing import TYPE_CHECKING, Any, cast
 if TYPE_CHECKING:
     from datetime import timedelta
 
-    from dynamo.client.calls.results import Results
     from dynamo.client.causality.context import Context
     from dynamo.client.traces import Trace
 
@@ -233,7 +232,8 @@ class StaleRead(OperationError, TimeoutError):
 class ContextLost(OperationError):
     """A write was refused because the client may have evicted the context of the caller's read.
 
-    Raised only with `on_context_lost="raise"`. Read the key again, then repeat the write.
+    Read the key again, then repeat the write. See the options `max_context_bytes` and
+    `on_context_lost`.
     """
 
 
@@ -311,8 +311,8 @@ class ConflictError(DynamoError):
     """The key has concurrent values and no merge function resolves them.
 
     `siblings` holds the values of `key`, newest first, and `context` covers them. `resolve`
-    replaces exactly these (await it with the asyncio client). A delete also raises this error if a
-    counter has changed since the caller read the key.
+    replaces exactly these (await it with the asyncio client). A delete after a read also raises
+    this error if it leaves a value that the caller has not read, or if a counter has changed.
     """
 
     _resolve: LocalFunction | None
@@ -349,17 +349,17 @@ class ConflictError(DynamoError):
 class BatchError(DynamoError, ExceptionGroup[Exception]):
     """Some keys of a batch failed. `failed` maps each of them to its error.
 
-    `results` has the outcome for every key, including those that succeeded.
+    `results` is the call's `Results`, which includes the keys that succeeded.
     """
 
     failed: dict[Any, Exception]
-    results: Results = cast("Results", None)  # None only when rebuilt from `args`
+    results: Any = None  # None only when rebuilt from `args`
 
     def __new__(
         cls,
         message: str,
         failed: Mapping[Hashable, Exception] | None = None,
-        results: Results | None = None,
+        results: Any = None,
     ) -> BatchError:
         # An exception group cannot be empty, even when it is rebuilt from `args`.
         members = list(failed.values()) if failed else [DynamoError(message)]
@@ -371,7 +371,7 @@ class BatchError(DynamoError, ExceptionGroup[Exception]):
         self,
         message: str,
         failed: Mapping[Hashable, Exception] | None = None,
-        results: Results | None = None,
+        results: Any = None,
     ) -> None:
         super().__init__(message)
         if results is not None:

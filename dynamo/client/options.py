@@ -75,7 +75,7 @@ class Options:
     # Memory budget for the contexts of reads beyond the most recent 10,000 keys.
     max_context_bytes: int = CONTEXT_BYTES_DEFAULT
     # "warn" or "raise" when a write needs an evicted context. It can be set per view.
-    on_context_lost: str = "warn"
+    on_context_lost: str = "raise"
     # Whether a call that cannot reach the ring's default quorum uses the nodes that respond. It can
     # be set per view.
     always_available: bool = False

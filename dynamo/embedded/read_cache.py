@@ -113,7 +113,7 @@ class ReadCache:
             calls.callers.shared.record_context(full, context, len(values))
         value = calls.coder.decode(key, values[0][m.VALUE_PAYLOAD]) if values else default
         if contexts is not None:
-            contexts.read(full, began, context, at_ms)
+            contexts.read(full, began, context)
         return (value,)
 
     def record(self, op: Op, token: bytes) -> None:

@@ -2,8 +2,8 @@
 
 Each customer is a group with one key per device. A device that stops reporting expires. Reports
 are accepted during node failures and network partitions, and the one that arrives last wins; for
-reports that arrive out of order, see `dynamo docs conflicts`. A dashboard may skip states, but
-never returns to a replaced one, and it raises an error if it is disconnected.
+reports that arrive out of order, see `dynamo docs merge-functions`. A dashboard may skip states,
+but never returns to a replaced one, and it raises an error if it is disconnected.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from starlette.routing import BaseRoute, Match
 from starlette.types import Receive, Scope, Send
 
 from dynamo.client.api.aio import connect_async
-from dynamo.client.causality.callers import request as request_scope
+from dynamo.client.causality.scopes import request as request_scope
 from dynamo.client.errors import DynamoError
 from dynamo.gateway import fields, health, offload, openapi, routes
 from dynamo.gateway.access import Clients, Connect, Tokens

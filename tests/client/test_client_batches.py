@@ -30,6 +30,15 @@ def test_batch_sends_its_changes_when_the_block_exits() -> None:
     assert sorted(changes.results.found) == ["a", "b", "old"]
 
 
+def test_batch_stores_a_value_as_it_was_when_it_was_put() -> None:
+    kv, row = FakeClient(), {}
+    with kv.batch() as changes:
+        for key in "ab":
+            row["name"] = key
+            changes.put(key, row)
+    assert (kv["a"], kv["b"]) == ({"name": "a"}, {"name": "b"})
+
+
 def test_batch_reports_failed_changes_and_applies_the_rest() -> None:
     kv = FakeClient()
     kv.fail("bad", dynamo.DiskFull, times=9)

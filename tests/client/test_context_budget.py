@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
+import sys
 import threading
 import tracemalloc
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from contextvars import Context
 from typing import Any
 
 import pytest
@@ -15,9 +18,10 @@ import pytest
 import dynamo
 import dynamo.sim
 from dynamo.client.causality import context_cache
-from dynamo.client.causality.archive import Archive
-from dynamo.client.options import parse_url
-from dynamo.testing import FakeClient
+from dynamo.client.causality.archive import EVICTED_KEYS_SHARE, Archive
+from dynamo.client.causality.evicted_keys import EvictedKeys
+from dynamo.client.options import CONTEXT_BYTES_DEFAULT, parse_url
+from dynamo.testing import FakeAsyncClient, FakeClient
 
 pytestmark = [pytest.mark.filterwarnings("error::RuntimeWarning"), pytest.mark.thorough]
 
@@ -27,8 +31,7 @@ KEYS = [f"k{number}" for number in range(300)]
 
 @pytest.fixture
 def small_caches(monkeypatch: pytest.MonkeyPatch) -> None:
-    limits = CACHED, context_cache.OWN_CONTEXT_MS
-    monkeypatch.setattr(context_cache.SharedContexts.__init__, "__defaults__", limits)
+    monkeypatch.setattr(context_cache.SharedContexts.__init__, "__defaults__", (CACHED,))
 
 
 @pytest.fixture(params=["thread", "request"])
@@ -67,7 +70,7 @@ def test_every_kind_of_read_protects_puts_and_deletes(read: str) -> None:
         list(job.scan() if read == "scan" else map(job.get, KEYS))
     kv.advance(3600)
     write_elsewhere(kv, "theirs", KEYS[:200])
-    job.delete_many(KEYS[:100]).check()
+    assert list(job.delete_many(KEYS[:100], raise_on_error=False).failed) == KEYS[:100]
     for value in ("draft", "mine"):
         job.put_many(dict.fromkeys(KEYS[100:], value)).check()
     assert outcomes(kv, KEYS[:100]) == {("theirs",)}
@@ -89,12 +92,12 @@ def test_another_thread_does_not_refresh_the_contexts_of_a_job(batch: int) -> No
 
 
 @pytest.mark.usefixtures("caller")
-def test_beyond_the_budget_a_write_warns_or_is_refused() -> None:
+def test_beyond_the_budget_a_write_is_refused_or_warns() -> None:
     with dynamo.sim.Ring(nodes=1) as ring:
         kv, other = ring.client(max_context_bytes=8192), ring.client()
         kv.get_many(KEYS).check()
         write_elsewhere(other, "theirs")
-        strict = kv.with_options(on_context_lost="raise")
+        strict, lenient = kv, kv.with_options(on_context_lost="warn")
         results = strict.put_many(dict.fromkeys(KEYS, "mine"), raise_on_error=False)
         assert {type(error) for error in results.failed.values()} == {dynamo.ContextLost}
         assert outcomes(other, results.failed) == {("theirs",)}
@@ -104,7 +107,7 @@ def test_beyond_the_budget_a_write_warns_or_is_refused() -> None:
             strict.delete(first)
         strict[first] += "!"
         with pytest.warns(RuntimeWarning, match="max_context_bytes"):
-            kv[second] = "mine"
+            lenient[second] = "mine"
         assert (other[first], other[second]) == ("theirs!", "mine")
         strict.put_many({f"new {key}": 1 for key in KEYS}).check()
 
@@ -143,6 +146,62 @@ def test_the_archive_stays_in_budget_and_reports_every_eviction() -> None:
         archived = archive.get(1, key)
         assert archived == data or (not archived and archive.was_evicted(1, key))
         assert not archive.get(2, key)
+
+
+def test_an_evicted_read_is_not_replaced_by_that_of_another_thread(small_caches: None) -> None:
+    kv = FakeClient(max_context_bytes=8192)
+    kv["cart"] = "old"
+    assert kv["cart"] == "old"
+    kv.get_many(KEYS)
+    write_elsewhere(kv, "theirs", ["cart"])
+    with ThreadPoolExecutor(1) as other:
+        other.submit(kv.get, "cart").result()
+    with pytest.raises(dynamo.ContextLost):
+        kv["cart"] = "mine"
+
+
+@pytest.mark.parametrize("other_reads", ["during", "after"])
+def test_the_archived_reads_of_an_awaited_task_count(small_caches: None, other_reads: str) -> None:
+    async def job() -> set[tuple[str, ...]]:
+        kv = FakeAsyncClient()
+
+        async def write_and_read_elsewhere() -> None:
+            with dynamo.request():
+                await kv.put_many(dict.fromkeys(KEYS, "theirs"))
+            await kv.get_many(KEYS)
+
+        def elsewhere() -> asyncio.Task[None]:
+            return asyncio.create_task(write_and_read_elsewhere(), context=Context())
+
+        async def finish(task: asyncio.Task[None]) -> None:
+            while not task.done():
+                await asyncio.sleep(0)
+
+        async def read() -> None:
+            await kv.get_many(KEYS)
+            if other_reads == "during":
+                await finish(elsewhere())
+
+        with dynamo.request():
+            await kv.put_many(dict.fromkeys(KEYS, "old"))
+        await asyncio.gather(read())
+        if other_reads == "after":
+            await finish(elsewhere())
+        results = await kv.put_many(dict.fromkeys(KEYS, "mine"))
+        return {tuple(written.siblings) for written in results.found.values()}
+
+    assert asyncio.run(job()) == {("mine", "theirs")}
+
+
+def test_evicted_keys_keep_the_latest_and_never_fill_up() -> None:
+    """A hundredth of the default budget must remember a hundredth of ten million keys."""
+    rng, budget = random.Random(1), int(CONTEXT_BYTES_DEFAULT * EVICTED_KEYS_SHARE) // 100
+    evicted, digests = EvictedKeys(budget), [rng.randbytes(12) for _ in range(250_000)]
+    for digest in digests:
+        evicted.add(digest)
+    assert all(digest in evicted for digest in digests[-100_000:])
+    assert not any(digest in evicted for digest in digests[:100_000])
+    assert sum(map(sys.getsizeof, evicted._slots.values())) < budget
 
 
 def test_the_options_are_read_from_urls_and_checked() -> None:

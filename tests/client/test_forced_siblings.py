@@ -69,6 +69,7 @@ def forces(reason, bucket_merge, call_merge, change, read, winner):
         (by_field({"n": highest}), None, count, {"n": 1}, {"n": 2}),
         (by_field({}), None, count, {"n": 1}, {"n": 2}),
         (union, None, count, {"n": 1}, {"n": 2}),
+        (by_field({"n": highest, "m": highest}), None, count, {"n": 1, "m": 1}, {"n": 1, "m": 2}),
         (union, None, lambda items: items[1:], ["a"], ["a", "b"]),
         (union, None, append, ["a"], []),
     ],

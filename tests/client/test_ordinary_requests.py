@@ -8,8 +8,8 @@ import pytest
 import dynamo
 from dynamo.client.calls import modifying, operations
 from dynamo.client.calls.call_context import CallContext, ReadArgs, WriteArgs
+from dynamo.client.causality.caller_contexts import CallerContexts
 from dynamo.client.causality.callers import Callers
-from dynamo.client.causality.context_cache import CallerContexts
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.options import Options
 from dynamo.client.protocol.binding import Binding

@@ -7,12 +7,20 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from dynamo.client.causality import callers
+from dynamo.client.causality import callers, frameworks
 from dynamo.testing import FakeClient
 
 pytestmark = pytest.mark.thorough
 
-OPTIONAL = ("asyncio", "asyncio.events", "flask", "django.core.signals", "numpy", "pydantic")
+OPTIONAL = (
+    "asyncio",
+    "asyncio.events",
+    "flask",
+    "django.core.signals",
+    "starlette.applications",
+    "numpy",
+    "pydantic",
+)
 
 
 class OrderId(UUID):
@@ -32,7 +40,9 @@ def test_calls_succeed_while_optional_modules_are_still_empty(monkeypatch: pytes
 def test_a_framework_is_hooked_if_its_import_ends_without_another_module(monkeypatch):
     signals = ModuleType("django.core.signals")
     monkeypatch.setitem(sys.modules, signals.__name__, signals)
-    monkeypatch.setattr(callers, "UNHOOKED", [signals.__name__])
+    unhooked = [signals.__name__]
+    for module in callers, frameworks:
+        monkeypatch.setattr(module, "UNHOOKED", unhooked)
     client = callers.Callers()
     client.current_cache()
     signals.request_started, signals.request_finished = Mock(), Mock()

@@ -253,3 +253,10 @@ def test_siblings_that_disagree_only_on_an_undeclared_field_remain(call, merge):
         with pytest.raises(dynamo.ConflictError):
             CALLS[call](old)
     assert kv.read("k").siblings == siblings
+
+
+def test_a_plain_put_that_merges_siblings_keeps_their_fields():
+    siblings = {"tags": ["b"], "x": 1}, {"tags": ["a"], "y": 2}
+    kv, old = merged_by(by_field({"tags": union}), *siblings)
+    old["k"] = User(["c"])
+    assert kv.read("k").siblings == [{"tags": ["a", "b", "c"], "x": 1, "y": 2}]

@@ -17,7 +17,7 @@ from flask.sessions import SecureCookieSessionInterface
 from werkzeug.routing import BaseConverter
 
 import dynamo
-from dynamo.client.causality import callers
+from dynamo.client.causality import frameworks, scopes
 from dynamo.testing import FakeClient
 
 pytestmark = pytest.mark.thorough
@@ -57,7 +57,7 @@ def test_flask(way: str) -> None:
 
     client = app.test_client()
     assert seen_twice(client.get, kv) == [3]
-    assert callers.entered() is None
+    assert scopes.entered() is None
 
 
 DJANGO = """
@@ -68,13 +68,13 @@ from django.http import HttpResponse
 from django.test import Client
 from django.urls import path
 import django, dynamo
-from dynamo.client.causality import callers
+from dynamo.client.causality import scopes
 from dynamo.testing import FakeClient
 django.setup()
 kv = FakeClient()
 inside = []
 def read(request):
-    inside.append(callers.entered() is not None)
+    inside.append(scopes.entered() is not None)
     return HttpResponse(str(kv["k"]))
 def write(request):
     kv["k"] = 3
@@ -146,11 +146,11 @@ def test_streamed_body_runs_in_its_request_scope() -> None:
             kv["k"] = "mine"
             yield b"!"
         finally:
-            closed.append(callers.entered() is not None)
+            closed.append(scopes.entered() is not None)
 
     body: Any = dynamo.per_request(app)({}, lambda *_: None)
     assert next(body) == b"old"
-    assert callers.entered() is None
+    assert scopes.entered() is None
     with dynamo.request():
         kv["k"] = "theirs"
     assert next(body) == b"!"
@@ -175,17 +175,17 @@ def test_framework_detection_does_not_change_the_current_request() -> None:
 
     @app.get("/")
     def same() -> str:
-        before = callers.entered()
-        callers.join_request()
-        return str(before is not None and callers.entered() is before)
+        before = scopes.entered()
+        frameworks.join_request()
+        return str(before is not None and scopes.entered() is before)
 
     assert app.test_client().get("/").text == "True"
 
 
 def test_a_flask_that_is_still_being_imported_does_no_harm(monkeypatch: Any) -> None:
     monkeypatch.setitem(sys.modules, "flask", ModuleType("flask"))
-    callers.join_request()
-    assert callers.entered() is None
+    frameworks.join_request()
+    assert scopes.entered() is None
 
 
 @pytest.mark.parametrize("in_app_context", [False, True])
@@ -230,7 +230,7 @@ def test_a_read_in_any_phase_of_a_flask_request_protects_its_write(
 
     with app.app_context() if in_app_context else nullcontext():
         assert app.test_client().get("/tea").text == "stream"
-    assert callers.entered() is None
+    assert scopes.entered() is None
     assert sorted(kv.read("k").siblings) == ["mine", "theirs"]
 
 
@@ -243,9 +243,9 @@ def test_closing_an_abandoned_request_does_not_end_the_current_one() -> None:
     contextvars.Context().run(next, abandoned)
     with dynamo.request() as current:
         abandoned.close()  # as the garbage collector does
-        assert callers.entered().request is current
-    assert callers.entered() is None
+        assert scopes.entered().request is current
+    assert scopes.entered() is None
     own = stream()
     next(own)
     own.close()
-    assert callers.entered() is None
+    assert scopes.entered() is None

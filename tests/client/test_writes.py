@@ -255,15 +255,14 @@ def test_read_in_another_thread_does_not_update_this_threads_context() -> None:
     assert shown(kv) == [2, "cancel"]
 
 
-def test_idle_thread_context_falls_back_to_the_process_context() -> None:
-    for seconds, left in ((29, [2, "mine"]), (31, ["mine"])):
-        kv = FakeClient()
-        kv["k"] = 1
-        assert kv["k"] == 1
-        in_thread(lambda kv=kv: kv.put("k", kv["k"] + 1))
-        kv.advance(seconds)
-        kv["k"] = "mine"
-        assert shown(kv) == left
+def test_an_idle_thread_keeps_the_write_of_another_thread() -> None:
+    kv = FakeClient()
+    kv["k"] = 1
+    assert kv["k"] == 1
+    in_thread(lambda: kv.put("k", kv["k"] + 1))
+    kv.advance(3_600)
+    kv["k"] = "mine"
+    assert shown(kv) == [2, "mine"]
 
 
 # --- modify ---------------------------------------------------------------------------------------

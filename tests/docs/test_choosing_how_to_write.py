@@ -23,7 +23,7 @@ LOW, HIGH = 3, 9  # the numbers that the two clients write
 
 
 def load_recipe() -> dict[str, Any]:
-    page = (DOCS / "developing/conflicts.md").read_text("utf-8")
+    page = (DOCS / "developing/merge-functions.md").read_text("utf-8")
     (text,) = (block.text for block in blocks(page) if "def record(" in block.text)
     names: dict[str, Any] = {}
     exec(text, names)

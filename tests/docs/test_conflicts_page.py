@@ -70,39 +70,42 @@ def situation(row: str) -> Callable[[Situation], Situation]:
     return register
 
 
-@situation("You never read the key. This is a *plain put*")
+@situation("Nobody has read the key. This is a *plain put*")
 def no_read(ring: Any, kv: Any) -> None:
     write_elsewhere(ring)
     kv["k"] = "mine"
 
 
-@situation("You read the key after the other client wrote it")
+@situation("You read the key after their write")
 def later_read(ring: Any, kv: Any) -> None:
     write_elsewhere(ring)
     kv.get("k")
     kv["k"] = "mine"
 
 
-@situation("You read it before that, in the same thread or task, outside requests")
+@situation("The same caller read it before their write")
 def earlier_read(ring: Any, kv: Any) -> None:
     kv.get("k")
     write_elsewhere(ring)
     kv["k"] = "mine"
 
 
-@situation("You read it before that, in the same web request")
-def same_request(ring: Any, kv: Any) -> None:
-    with dynamo.request():
-        earlier_read(ring, kv)
+@situation("Another thread or task read it before, and you have no read, outside requests")
+def another_thread_puts(ring: Any, kv: Any) -> None:
+    kv.get("k")
+    write_elsewhere(ring)
+    in_thread(kv.put, "k", "mine")
 
 
-@situation("You read it before that, in another request with the same [`Session`](sessions.md)")
-def same_session(ring: Any, kv: Any) -> None:
-    another_request(ring, kv.with_session(dynamo.Session()))
+@situation("You read it before, and again after, but use the first result")
+def two_reads(ring: Any, kv: Any) -> None:
+    kv.get("k")
+    later_read(ring, kv)
 
 
-@situation("You read it before that, in another request without a `Session`")
+@situation("You read it before, in another request or outside your request")
 def another_request(ring: Any, kv: Any) -> None:
+    kv.get("k")
     with dynamo.request():
         kv.get("k")
     write_elsewhere(ring)
@@ -110,13 +113,13 @@ def another_request(ring: Any, kv: Any) -> None:
         kv["k"] = "mine"
 
 
-@situation("You read it before that, through a different client object")
+@situation("You read it before, through a different client object")
 def another_client(ring: Any, kv: Any) -> None:
     ring.client().group("g").get("k")
     no_read(ring, kv)
 
 
-@situation("You read it before that, anywhere, and pass `context=entry.context`")
+@situation("You pass `context=entry.context` from a read before their write")
 def explicit_context(ring: Any, kv: Any) -> None:
     with dynamo.request():
         entry = ring.client().group("g").read("k")
@@ -128,41 +131,6 @@ def explicit_context(ring: Any, kv: Any) -> None:
 def no_context(ring: Any, kv: Any) -> None:
     write_elsewhere(ring)
     kv.put("k", "mine", context=None)
-
-
-@situation("Thread B puts, without a read of its own")
-def another_thread_puts(ring: Any, kv: Any) -> None:
-    kv.get("k")
-    write_elsewhere(ring)
-    in_thread(kv.put, "k", "mine")
-
-
-@situation("A puts minutes later, and no other thread has used the key")
-def late_put(ring: Any, kv: Any) -> None:
-    kv.get("k")
-    write_elsewhere(ring)
-    ring.advance(120)
-    kv["k"] = "mine"
-
-
-@situation("B reads the key, and A puts within 30 seconds of its own read")
-def another_thread_reads(ring: Any, kv: Any, seconds: int = 29) -> None:
-    kv.get("k")
-    write_elsewhere(ring)
-    in_thread(kv.get, "k")
-    ring.advance(seconds)
-    kv["k"] = "mine"
-
-
-@situation("B reads the key, and A puts later than that")
-def late_put_after_another_thread_reads(ring: Any, kv: Any) -> None:
-    another_thread_reads(ring, kv, seconds=31)
-
-
-@situation("The same, but A reads and puts inside `with dynamo.request():`")
-def late_put_in_a_request(ring: Any, kv: Any) -> None:
-    with dynamo.request():
-        late_put_after_another_thread_reads(ring, kv)
 
 
 @pytest.mark.parametrize("row", SITUATIONS, ids=lambda row: SITUATIONS[row].__name__)
@@ -257,18 +225,20 @@ def test_a_read_by_another_thread_or_task_counts_only_outside_a_request(
 
 
 @pytest.mark.parametrize("elsewhere", [in_thread, in_task])
-@pytest.mark.parametrize(("seconds", "expected"), [(29, BOTH_KEPT), (31, OVERWRITTEN)])
-def test_an_idle_thread_continues_from_the_clients_latest_read(
-    elsewhere: Any, seconds: int, expected: list[str]
-) -> None:
+def test_an_idle_thread_keeps_its_own_read(elsewhere: Any) -> None:
     kv = FakeClient()
     kv.get("k")
     with dynamo.request():
         kv["k"] = "theirs"
     elsewhere(kv.get, "k")
-    kv.advance(seconds)
+    kv.advance(3_600)
     kv["k"] = "mine"
-    assert sorted(kv.read("k").siblings) == expected
+    assert sorted(kv.read("k").siblings) == BOTH_KEPT
+
+
+def test_a_session_keeps_its_read_across_requests(ring: Any, kv: Any) -> None:
+    another_request(ring, kv.with_session(dynamo.Session()))
+    assert stored(ring) == BOTH_KEPT
 
 
 def test_a_put_replaces_siblings_only_after_reading_them(ring: Any, kv: Any) -> None:
@@ -298,5 +268,6 @@ def test_a_delete_keeps_unread_siblings_only_after_a_read(
     if reads:
         kv.get("k")
     write_elsewhere(ring, context=None)
-    del kv["k"]
+    with pytest.raises(dynamo.ConflictError) if reads else nullcontext():
+        del kv["k"]
     assert stored(ring) == expected

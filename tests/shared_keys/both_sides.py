@@ -17,6 +17,10 @@ def increment(value):
     return (max(value) + 1,)
 
 
+def union(siblings):
+    return tuple(sorted({number for value in siblings for number in value}))
+
+
 class Sides(NamedTuple):
     real: object  # a function that makes the call
     expected: object  # the model's generator
@@ -104,6 +108,13 @@ class BothSides:
         ttl = self.time_to_live if self.value[0] % 4 == 0 else None  # most calls keep the expiry
         expected = self.call.modify(increment, self.value, ttl)
         return Sides(lambda: self.kv.modify(KEY, increment, self.value, ttl=ttl), expected)
+
+    def modify_by_adding(self):
+        def add(value):
+            return union([value, self.value])
+
+        expected = self.call.modify(add, self.value, is_kept_by_merge=self.call.merge is union)
+        return Sides(lambda: self.kv.modify(KEY, add, self.value), expected)
 
     def modify_existing(self):
         ttl = self.time_to_live if self.value[0] % 2 == 0 else None

@@ -7,7 +7,6 @@ import dynamo
 from dynamo.core.base import messages as m
 from tests.shared_keys.both_sides import KEY, Sides
 from tests.shared_keys.model.key import Read, tick
-from tests.shared_keys.model.reads import OWN_READ_SECONDS
 from tests.shared_keys.model.sets import SetCall
 from tests.shared_keys.model.steps import READ, WRITE, Raises, Request, Steps, require
 from tests.shared_keys.stepping import TIMEOUT_S, SteppedCall, Stepper
@@ -38,7 +37,6 @@ class Comparison:
     def __init__(self, backend, key):
         self.stepper, self.key = Stepper(backend), key
         self.active, self.entries, self.conflicts, self.log = [], [], [], []
-        self.callers = []
         self._refused = None  # the call for which the node may have reserved the key
         conflicts = "newest" if key.last_write_wins else "siblings"
         self.stepper.observer.set_properties(conflicts=conflicts, ttl=key.default_ttl)
@@ -58,9 +56,8 @@ class Comparison:
         while True:
             expiries = [version.expiry.at for version in self.key.versions]
             renewals = [at - (self.key.default_ttl or 0) for at in expiries]
-            uses = [caller.last.at + OWN_READ_SECONDS for caller in self.callers]
             deadlines = [pair.deadline for pair in self.active]
-            now, times = self.stepper.now, [*expiries, *renewals, *uses, *deadlines]
+            now, times = self.stepper.now, [*expiries, *renewals, *deadlines]
             near = [at - now for at in times if -TOLERANCE_S < at - now < STEP_S]
             if not near:
                 self.key.now = now
@@ -75,11 +72,11 @@ class Comparison:
 
     # --- calls
 
-    def start(self, name, label, worker, scope, steps, sides):
+    def start(self, name, label, worker, scope, way, steps, sides):
         self._avoid_boundaries()
         self.note(f"{label} begins")
         steps.began = tick()
-        real = self.stepper.start(worker, sides.real, scope)
+        real = self.stepper.start(worker, sides.real, scope, way)
         if real.is_done:
             raise real.error
         pair = Pair(name, label, real, steps, sides, self.key.now + TIMEOUT_S)
@@ -133,6 +130,7 @@ class Comparison:
             self._tell_model(pair, request)
         if real.is_done:
             self.active.remove(pair)
+            pair.steps.caller.finish()
             self._compare_results(pair)
 
     @staticmethod

@@ -4,7 +4,8 @@ from msgspec.structs import replace
 
 from dynamo.client.calls import conditional, modifying, own_siblings, write_back, writing
 from dynamo.client.calls.responses import Expiry, left_ms
-from dynamo.client.causality.context_cache import CallerContexts
+from dynamo.client.causality import tasks
+from dynamo.client.causality.caller_contexts import CallerContexts
 from dynamo.client.causality.own_puts import OwnPuts
 from dynamo.client.errors import KeyMissing
 from dynamo.client.protocol.params import PutParams
@@ -106,10 +107,31 @@ def rewrite_undoes_a_delete(patch):
 def plain_put_replaces_siblings_that_another_thread_read(patch):
     read = CallerContexts.read
 
-    def as_one_value(contexts, key, began, context, now_ms=0, values=1):
-        read(contexts, key, began, context, now_ms)
+    def as_one_value(contexts, key, began, context, values=1):
+        read(contexts, key, began, context)
 
     patch.setattr(CallerContexts, "read", as_one_value)
+
+
+def modify_forces_a_sibling_that_its_merge_discards(patch):
+    for check in "keeps_both_changes", "keeps_equal_changes":
+        patch.setattr(modifying, check, lambda *arguments: True)
+
+
+def calls_of_awaited_tasks_do_not_count(patch):
+    patch.setattr(CallerContexts, "_inherit", lambda *arguments: None)
+
+
+def background_task_counts_as_awaited(patch):
+    patch.setattr(tasks, "_is_one_call", lambda task: True)
+
+
+def task_does_not_know_its_parent(patch):
+    patch.setattr(tasks, "ANCESTORS_MAX", 0)
+
+
+def delete_returns_although_a_value_stays(patch):
+    patch.setattr(writing, "_refuse_incomplete_delete", lambda *arguments: None)
 
 
 # The backend on which the search for each bug runs. A fake is faster, but has no nodes.
@@ -127,5 +149,10 @@ BUGS = {
     must_exist_is_checked_only_by_the_read: "fake",
     must_exist_only_guards_the_function: "fake",
     rewrite_undoes_a_delete: "fake",
+    modify_forces_a_sibling_that_its_merge_discards: "fake",
+    calls_of_awaited_tasks_do_not_count: "fake",
+    background_task_counts_as_awaited: "fake",
+    task_does_not_know_its_parent: "fake",
+    delete_returns_although_a_value_stays: "fake",
     plain_put_replaces_siblings_that_another_thread_read: "fake",
 }

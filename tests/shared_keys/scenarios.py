@@ -10,14 +10,14 @@ from itertools import count
 import dynamo
 from dynamo.core.base import messages as m
 from dynamo.merge import newest
-from tests.shared_keys.both_sides import BothSides, increment
+from tests.shared_keys.both_sides import BothSides, increment, union
 from tests.shared_keys.comparison import Comparison
 from tests.shared_keys.model.calls import MANY_SIBLINGS, Call
 from tests.shared_keys.model.key import Key
 from tests.shared_keys.model.reads import Caller, Scope
 from tests.shared_keys.model.sets import SetCall
 from tests.shared_keys.model.steps import require
-from tests.shared_keys.stepping import FakeBackend, RingBackend
+from tests.shared_keys.stepping import AWAITED_WAYS, CONCURRENT_WAYS, FakeBackend, RingBackend
 
 BACKENDS = {"ring": RingBackend, "fake": FakeBackend}
 ACTIONS = 120
@@ -29,15 +29,11 @@ CALLS = (
     *("put", "put", "put_many", "delete", "delete_many", "delete_all"),
     *("put_with_context", "delete_with_context", "put_without_context", "resolve"),
     *("add", "put_if_match", "delete_if_match", "touch", "pop", "setdefault"),
-    *("modify", "modify", "modify_existing"),
+    *("modify", "modify_by_adding", "modify_existing"),
 )
 SET_CALLS = ("add_element", "add_element", "discard", "delete_set", "get", "read", "ttl")
 NEED_AN_ENTRY = ("put_with_context", "delete_with_context", "put_if_match", "delete_if_match")
 CALLERS = ("thread", "new thread", "request", "new request", "shared request", "session")
-
-
-def union(siblings):
-    return tuple(sorted({number for value in siblings for number in value}))
 
 
 MERGES = (None, None, newest, max, union)
@@ -45,7 +41,7 @@ MERGES = (None, None, newest, max, union)
 
 @dataclass(eq=False)
 class Actor:
-    """A thread or task that makes one call at a time. `kind` is one of CALLERS."""
+    """A thread or task. Only a task's tasks can make calls at once. `kind` is one of CALLERS."""
 
     name: str
     kind: str
@@ -82,6 +78,7 @@ class Scenario:
         self.loss_share, self.pause_share = (rng.choice([0, 0.03, 0.12]) for _ in range(2))
         self.overlap, self.pile_share = rng.choice([1, 2, 4, 20]), rng.choice([0, 0, 0.05])
         self.interruption_share, self.slow_share = rng.choice([0, 0.4]), rng.choice([0, 0.2])
+        self.ways = ["direct", *self.some([*AWAITED_WAYS, *CONCURRENT_WAYS], rng.choice([0, 2, 8]))]
         stepper = self.comparison.stepper
         clients = [Client(stepper, rng.random() < 0.5) for _ in range(rng.randint(1, 4))]
         kinds, merges = self.some(CALLERS, rng.choice([1, 2, 6])), self.some(MERGES, 2)
@@ -124,7 +121,8 @@ class Scenario:
         self.end_conflict()
 
     def idle(self):
-        return [actor for actor in self.actors if actor.pair not in self.comparison.active]
+        waited_for = [pair for pair in self.comparison.active if pair.real.way in AWAITED_WAYS]
+        return [actor for actor in self.actors if actor.pair not in waited_for]
 
     def step(self):
         """Send one request, or several writes at almost the same time."""
@@ -201,7 +199,6 @@ class Scenario:
             actor.caller = client.session_caller
         elif "thread" in kind and not actor.caller:
             actor.caller = Caller(client.threads, True)
-            self.comparison.callers.append(actor.caller)
         elif "request" in kind and (not actor.caller or kind == "new request"):
             actor.request, actor.caller = dynamo.request(), Caller(Scope(), False)
 
@@ -227,13 +224,25 @@ class Scenario:
         kv = client.kv.bucket("default", merge=options["merge"])
         kv = kv.with_options(write_back=options["write_back"], plain_writes=options["plain_writes"])
         kind = SetCall if self.is_set else Call
-        call = kind(self.comparison.key, actor.caller, **options)
+        way, caller = self.way_of(actor), actor.caller
+        if way != "direct" and caller.is_thread:
+            caller = Caller(caller.scope, True, caller, is_awaited=way != "background")
+        call = kind(self.comparison.key, caller, **options)
         if actor.kind == "session":
             kv, call.plain_writes = kv.with_session(client.session), False
         sides = getattr(BothSides(kv, call, source, read, value, ttl), name)()
-        label = f"{actor.name} {name}({value}, ttl={ttl})"
-        actor.pair = self.comparison.start(name, label, actor.worker, actor.request, call, sides)
+        label = f"{actor.name} {name}({value}, ttl={ttl}) [{way}]"
+        worker, scope = actor.worker, actor.request
+        actor.pair = self.comparison.start(name, label, worker, scope, way, call, sides)
         return actor.pair
+
+    def way_of(self, actor):
+        """Choose how a task makes its call. Only lasting tasks outside requests do not wait."""
+        if not actor.client.is_async:
+            return "direct"
+        return self.rng.choice(
+            [x for x in self.ways if x in AWAITED_WAYS or actor.kind == "thread"]
+        )
 
 
 def _never_waits(pair):

@@ -9,6 +9,7 @@ import asyncio
 import inspect
 import threading
 from contextlib import nullcontext
+from itertools import count
 
 import dynamo
 from dynamo.client.api.virtual import VirtualAsyncClient, VirtualClient
@@ -21,6 +22,7 @@ from dynamo.testing.fakedriver import FakeTransport
 
 TIMEOUT_S = 10
 LOOP_ITERATIONS_MAX = 100
+FINISHING_ITERATIONS = 3  # until a task that waits for a finished one has resumed
 # Long intervals make idle time cheap.
 RING_SETTINGS = {"partitions": 1, "probe_ms": 1_000, "suspicion_ms": 8_000, "exchange_ms": 10_000}
 
@@ -81,8 +83,9 @@ class Gate:
 class SteppedCall:
     """A call in progress. `ops` is its next request, or [] once it has a result or an error."""
 
-    def __init__(self, worker, function, scope):
+    def __init__(self, worker, function, scope, way):
         self.worker, self.function, self.scope = worker, function, scope or nullcontext()
+        self.way, self.is_started = way, False
         self.ops, self.gate, self.ended = [], None, None
         self.is_done, self.result, self.error = False, None, None
 
@@ -136,28 +139,59 @@ class ThreadWorker:
         self._thread.join()
 
 
+async def _in_task_group(coroutine):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(coroutine)
+
+
+# The ways in which a task waits for a call.
+AWAITED_WAYS = {
+    "direct": lambda coroutine: coroutine,
+    "gather": asyncio.gather,
+    "TaskGroup": _in_task_group,
+    "wait_for": lambda coroutine: asyncio.wait_for(asyncio.create_task(coroutine), 3600),
+    "shield": asyncio.shield,
+    "create_task": asyncio.create_task,
+}
+# With these, it makes other calls meanwhile. Only a task group awaits its task.
+CONCURRENT_WAYS = ("open TaskGroup", "background")
+
+
 class TaskWorker:
     """An asyncio task, whose loop runs only during `resume`."""
 
     def __init__(self, loop):
-        self._loop, self._calls, self._call = loop, asyncio.Queue(), None
+        self._loop, self._calls, self._background = loop, asyncio.Queue(), []
         self._task = loop.create_task(self._run())
 
     async def _run(self):
-        while call := await self._calls.get():
-            try:
-                with call.scope:
-                    result = call.function()
-                    call.result = await result if inspect.isawaitable(result) else result
-            except Exception as error:
-                call.error = error
-            call.is_done = True
+        async with asyncio.TaskGroup() as group:
+            while call := await self._calls.get():
+                if call.way == "background":
+                    self._background.append(asyncio.create_task(self._make(call)))
+                elif call.way == "open TaskGroup":
+                    group.create_task(self._make(call))
+                else:
+                    with call.scope:
+                        await AWAITED_WAYS[call.way](self._make(call))
+
+    @staticmethod
+    async def _make(call):
+        try:
+            result = call.function()
+            call.result = await result if inspect.isawaitable(result) else result
+        except Exception as error:
+            call.error = error
+        call.is_done = True
 
     def resume(self, call):
-        if call is not self._call:
+        if not call.is_started:
+            call.is_started = True
             self._calls.put_nowait(call)
-        self._call = call
         self._run_until(lambda: call.ops or call.is_done)
+        if call.is_done and call.way != "direct":
+            iterations = count()
+            self._run_until(lambda: next(iterations) == FINISHING_ITERATIONS)
 
     def _run_until(self, is_ready):
         for _ in range(LOOP_ITERATIONS_MAX):
@@ -168,8 +202,9 @@ class TaskWorker:
         raise AssertionError("the task waits for something other than a request")
 
     def stop(self):
-        self._task.cancel()
-        self._run_until(self._task.done)
+        for task in self._task, *self._background:
+            task.cancel()
+            self._run_until(task.done)
 
 
 class Stepper:
@@ -189,7 +224,13 @@ class Stepper:
 
     def client(self, is_async):
         gate = Gate(self, self.backend.transport())
-        return self._client(VirtualAsyncClient if is_async else VirtualClient, gate)
+
+        async def connect():
+            return self._client(VirtualAsyncClient, gate)
+
+        if is_async:
+            return self.loop.run_until_complete(connect())
+        return self._client(VirtualClient, gate)
 
     def worker(self, is_async):
         self._workers.append(TaskWorker(self.loop) if is_async else ThreadWorker())
@@ -209,9 +250,9 @@ class Stepper:
         """The Unix time by which values expire."""
         return self._observer.wall_ms() / 1000
 
-    def start(self, worker, function, scope=None):
+    def start(self, worker, function, scope=None, way="direct"):
         """Run a call up to its first request."""
-        call = self.running = SteppedCall(worker, function, scope)
+        call = self.running = SteppedCall(worker, function, scope, way)
         worker.resume(call)
         return call
 

@@ -18,16 +18,25 @@ from dynamo.sim.runs.swarm import generate
 
 pytestmark = pytest.mark.heavy
 
-CALLERS = ("plain puts", "batches", "requests", "sessions", "small context caches", "idle threads")
+CALLERS = (
+    "plain puts",
+    "batches",
+    "requests",
+    "sessions",
+    "small context caches",
+    "automatic contexts",
+)
 # With these features, clients also delete and modify values, and some calls fail.
 ACTIONS_AND_FAULTS = ("deletes", "modify", "crashes", "network partitions")
 SPECIAL_METHODS = (".__repr__", ".__len__", ".__eq__", ".__hash__")  # these decide nothing
+NOT_SIMULATED = ("tasks.py", "frameworks.py")  # the swarm has no event loop and no web framework
 
 
 def test_swarm_clients_reach_most_functions_that_decide_what_a_put_replaces() -> None:
     directory = causality.__path__[0]
     defined = implemented_functions(read_sources(directory))
     defined = {name for name in defined if not name.endswith(SPECIAL_METHODS)}
+    defined = {name for name in defined if not name.startswith(NOT_SIMULATED)}
     calls = CallRecorder(directory)
     for seed in range(5):
         with calls:

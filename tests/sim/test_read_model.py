@@ -25,7 +25,7 @@ def put_op(*contexts: bytes) -> Op:
 def after_overlapping_puts(
     reader: Identity, writers: tuple[Identity, Identity], has_small_caches: bool = False
 ) -> ReadModel:
-    model = ReadModel(30_000, has_small_caches)
+    model = ReadModel(has_small_caches)
     model.read(reader, Op(m.Get, KEY, 1_000, GetParams()), model.now(), READ, False)
     for writer, context in zip(writers, (FIRST, SECOND), strict=True):
         put = put_op(READ)
@@ -45,30 +45,30 @@ def after_overlapping_puts(
 )
 def test_put_joins_exactly_the_overlapping_puts(reader, writers, caller, contexts, is_valid):
     model = after_overlapping_puts(reader, writers)
-    assert (model.fault(caller, put_op(*contexts), 0) == "") == is_valid
+    assert (model.fault(caller, put_op(*contexts)) == "") == is_valid
 
 
 def test_thread_that_has_read_the_key_joins_nothing():
     model = after_overlapping_puts(READER, (ONE, OTHER))
-    assert not model.fault(READER, put_op(READ), 0)
-    assert model.fault(READER, put_op(READ, FIRST), 0)
+    assert not model.fault(READER, put_op(READ))
+    assert model.fault(READER, put_op(READ, FIRST))
 
 
 def test_put_of_a_thread_that_has_read_the_key_is_not_joined():
     model = after_overlapping_puts(READER, (READER, OTHER))
-    assert not model.fault(NEW, put_op(SECOND), 0)
-    assert model.fault(NEW, put_op(SECOND, FIRST), 0)
+    assert not model.fault(NEW, put_op(SECOND))
+    assert model.fault(NEW, put_op(SECOND, FIRST))
 
 
 def test_small_caches_may_forget_overlapping_puts_but_join_no_others():
     model = after_overlapping_puts(READER, (ONE, OTHER), has_small_caches=True)
-    assert not model.fault(NEW, put_op(SECOND), 0)
-    assert model.fault(NEW, put_op(SECOND, FOREIGN), 0)
+    assert not model.fault(NEW, put_op(SECOND))
+    assert model.fault(NEW, put_op(SECOND, FOREIGN))
 
 
 def test_put_with_plain_writes_must_ignore_the_read():
     model = after_overlapping_puts(READER, (ONE, OTHER))
     plain = Op(m.Put, KEY, 1_000, PutParams(flags=m.RESERVE | m.PLAIN), m.AUTO)
-    assert model.fault(READER, plain, 0)
-    assert not model.fault(READER, plain, 0, ignores_reads=True)
-    assert model.fault(READER, put_op(READ), 0, ignores_reads=True)
+    assert model.fault(READER, plain)
+    assert not model.fault(READER, plain, ignores_reads=True)
+    assert model.fault(READER, put_op(READ), ignores_reads=True)

@@ -50,7 +50,7 @@ class BatchBase[T]:
     ) -> None:
         """Queue a put. If a key is changed more than once, only the last change is sent."""
         options = WriteArgs(w=w, durable=durable, ttl=ttl, timeout=timeout, sites=sites)
-        self._add(key, partial(operations.put, self._view._calls, key, value, context, options))
+        self._add(key, operations.prepared_put(self._view._calls, key, value, context, options))
 
     def delete(
         self,

@@ -333,7 +333,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
 
         With `must_exist=True`, it raises KeyMissing if the key has no value. In a healthy ring,
         that includes a key that is deleted or expires before the result is stored. Such a call
-        takes no `default`, always needs a quorum, and raises Overtaken even with a merge function.
+        takes no `default`, always needs a quorum, and never adds a sibling under contention.
 
         Type checkers check `fn` against the bucket's type. In an untyped bucket, any `fn` passes.
         """

@@ -29,7 +29,7 @@ from dynamo.client.calls.changes import (
     value,
 )
 from dynamo.client.calls.view import Key, View
-from dynamo.client.causality.callers import current_greenlet
+from dynamo.client.causality.threads import current_greenlet
 from dynamo.client.errors import WrongType
 from dynamo.client.options import Seconds
 from dynamo.core.values import crdt as cv

@@ -77,6 +77,10 @@ class ValueCoder(Protocol):
     def encode(self, key: Any, value: Any) -> bytes: ...
     def decode(self, key: Any, payload: bytes) -> Any: ...
 
+    def encode_derived(self, key: Any, value: Any, sources: list[bytes], merge: Merge) -> bytes:
+        """Encode a value that was computed from these stored payloads."""
+        return self.encode(key, value)
+
 
 class ContextCaches(Protocol):
     """The causal contexts that a client's callers have seen; see `causality.callers`."""
@@ -281,7 +285,7 @@ class CallContext:
         if not response.no_replica:
             shared.record_complete(response.context)
             return
-        seen = self.context_cache().get(op.key, op.ended_ms)
+        seen = self.context_cache().get(op.key)
         if (
             seen is None
             or not seen.is_read

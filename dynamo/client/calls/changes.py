@@ -273,7 +273,7 @@ def _query[R](calls: CallContext, key: Key, kind: int, evaluate: Callable[[bytes
     read: m.GetOk = response_of(op)
     result = evaluate(_payload(key, read, kind))
     calls.classify_read(op)
-    contexts.read(full, began, read.context, calls.clock.now_ms())
+    contexts.read(full, began, read.context)
     return result
 
 

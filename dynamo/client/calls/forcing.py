@@ -1,7 +1,8 @@
 """Decides whether a `modify` that keeps losing the race may store its result as a sibling.
 
 That is safe only if a merge keeps the changes of both siblings. The other sibling does not exist
-yet, so the merge function is tried on the race that the call has just lost.
+yet, so the merge function is tried on the race that the call has just lost, and on a race with the
+same change.
 """
 
 from __future__ import annotations
@@ -36,6 +37,11 @@ def keeps_both_changes(
             if merged is sibling and contents(original) == expected:
                 return False  # a function that chooses one sibling is right only by chance
     return True
+
+
+def keeps_equal_changes(merge: Merge, mine: Any, twice: Any) -> bool:
+    """Whether merging a value with itself equals making its change twice, unlike an increment."""
+    return _contents(merge([deepcopy(mine), deepcopy(mine)]), set) == _contents(twice, set)
 
 
 def _contents(value: Any, collect: Callable[[Iterable[str]], Iterable[str]]) -> str:

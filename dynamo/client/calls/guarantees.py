@@ -97,18 +97,14 @@ class SessionContexts(SessionCache):
         self.binding = Binding("Session")
         self.min_versions: dict[bytes, Versions] = {}  # least recently raised first
 
-    def read(
-        self, key: bytes, began: int, context: bytes, now_ms: int = 0, values: int = 1
-    ) -> None:
+    def read(self, key: bytes, began: int, context: bytes, values: int = 1) -> None:
         """Like `ContextCache.read`, and raise the minimum version for later reads."""
-        super().read(key, began, context, now_ms, values)
+        super().read(key, began, context, values)
         self._raise(key, peek(context))
 
-    def put(
-        self, key: bytes, context: bytes, now_ms: int = 0, is_read: bool = False, values: int = 1
-    ) -> None:
+    def put(self, key: bytes, context: bytes, is_read: bool = False, values: int = 1) -> None:
         """Like `ContextCache.put`, and raise the minimum version for later reads."""
-        super().put(key, context, now_ms, is_read, values)
+        super().put(key, context, is_read, values)
         self._raise(key, peek(context))
 
     def wrote(self, key: bytes, context: bytes) -> None:

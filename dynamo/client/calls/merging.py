@@ -6,13 +6,9 @@ from collections.abc import Coroutine
 from copy import deepcopy
 from typing import Any
 
-from dynamo.client.calls.call_context import ValueCoder
-from dynamo.client.encoding.codec import Coder
-from dynamo.client.encoding.comparison import difference
-from dynamo.client.errors import CodecError, WrongType
-from dynamo.client.merge import Merge, Undecided, discards_siblings
+from dynamo.client.errors import WrongType
+from dynamo.client.merge import Merge, Undecided
 from dynamo.client.unknown_fields import held_by, inherit
-from dynamo.core.base.sort_keys import SortKey
 
 AWAIT_OUTSIDE = (
     "Define it with `def`, also for an asyncio client. Or leave out merge=, catch ConflictError, "
@@ -40,41 +36,6 @@ def call_merge(merge: Merge, siblings: list[Any]) -> Any:
     for sibling in siblings:
         merged = inherit(merged, sibling)
     return merged
-
-
-def encode_derived(
-    coder: ValueCoder, key: SortKey, value: Any, sources: list[bytes], merge: Merge
-) -> bytes:
-    """Encode a value that was computed from stored payloads, keeping their undeclared fields.
-
-    Raises Undecided if only a newer class can merge those fields.
-    """
-    payload = coder.encode(key, value)
-    if not isinstance(coder, Coder) or coder.type is None:
-        return payload
-    sources = sources[:1] if len(set(sources)) == 1 else sources
-    fields = [coder.undeclared_fields(source) for source in sources]
-    if len(sources) > 1 and any(fields):
-        chosen = _chosen_sibling(coder, key, sources, merge)
-        fields = fields if chosen is None else [fields[chosen]]
-    if not any(fields):
-        return payload
-    try:
-        return coder.with_fields(key, value, payload, list(filter(None, fields)))
-    except CodecError as error:
-        if len(fields) > 1:
-            raise Undecided from error
-        raise
-
-
-def _chosen_sibling(coder: Coder, key: SortKey, sources: list[bytes], merge: Merge) -> int | None:
-    """Return the position of the sibling that a merge function prefers to all others, if any."""
-    siblings = [coder.decode(key, source) for source in sources]
-    merged = _merged(merge, siblings)
-    equal = [n for n, data in enumerate(sources) if not difference(merged, coder.decode(key, data))]
-    if len(equal) > 1 and not discards_siblings(merge):  # they differ only in undeclared fields
-        return None
-    return next((n for n in equal if siblings[n] is merged), None)
 
 
 def _merged(merge: Merge, siblings: list[Any]) -> Any:

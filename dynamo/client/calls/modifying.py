@@ -12,8 +12,8 @@ from dynamo.client import merge as merges
 from dynamo.client.calls import deleting, writing
 from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteArgs
-from dynamo.client.calls.forcing import keeps_both_changes
-from dynamo.client.calls.merging import encode_derived, refuse_coroutine
+from dynamo.client.calls.forcing import keeps_both_changes, keeps_equal_changes
+from dynamo.client.calls.merging import refuse_coroutine
 from dynamo.client.calls.overwrite import (
     is_last_round,
     next_round,
@@ -82,8 +82,10 @@ class _Modification:
         try:
             self._prepared = self._apply(conflict)
             theirs = self._calls.decode_all(self._key, conflict.values)
+            twice = self._change(deepcopy(self.value))
             return all(
                 keeps_both_changes(merge, self.value, theirs, self._prepared[0], maybe_applied)
+                and keeps_equal_changes(merge, self.value, twice)
                 for merge in functions
                 if merge is not merges.raise_
             )
@@ -120,7 +122,7 @@ def modify(
     op, response = with_siblings
     value = single_value(calls, key, response, chosen, default, True)
     try:
-        payload = encode_derived(calls.coder, key, value, payloads_of(response.values), chosen)
+        payload = calls.coder.encode_derived(key, value, payloads_of(response.values), chosen)
     except merges.Undecided:  # the siblings remain for a reader with a newer class
         return value
     params = replace(writing.with_expiry(params, Expiry.of(response)), payload=payload)
@@ -241,7 +243,7 @@ def read_modify_write(
         mode, rounds = m.AUTO, 0
         while True:
             context = latest.context
-            contexts.read(full, began, context, op.ended_ms, len(latest.values))
+            contexts.read(full, began, context, len(latest.values))
             chosen = choose(latest)
             if chosen is None:
                 yield writing.release_op(full, ticket)

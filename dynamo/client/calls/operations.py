@@ -39,6 +39,7 @@ from dynamo.client.calls.write_back import write_back
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.context_cache import ContextCache, logical_time
 from dynamo.client.errors import (
+    CodecError,
     ConfigurationError,
     ConflictError,
     DynamoError,
@@ -86,10 +87,10 @@ def get(
         calls.callers.shared.record_context(full, context, len(values))
     if len(values) < 2:
         value = calls.coder.decode(key, values[0][m.VALUE_PAYLOAD]) if values else default
-        contexts.read(full, began, context, op.ended_ms)
+        contexts.read(full, began, context)
         return value
     siblings = calls.decode_all(key, values)
-    contexts.read(full, began, context, op.ended_ms, len(values))
+    contexts.read(full, began, context, len(values))
     chosen = calls.merge_function(merge)
     if isinstance(siblings, Identical) and chosen is merges.raise_:
         return siblings[0]  # no write-back: another client's merge function may count them
@@ -140,7 +141,7 @@ def entry_of[E: Entry[Any]](calls: CallContext, key: Key, began: int, op: Op, ki
     calls.classify_read(op)
     if not contexts.updates_shared:
         calls.callers.shared.record_context(full, context, len(values))
-    contexts.read(full, began, context, op.ended_ms, len(values))
+    contexts.read(full, began, context, len(values))
 
     def conflict() -> ConflictError:
         hint = writing.conflict_hint(calls, siblings, None if kind is Entry else merges.raise_)
@@ -194,6 +195,22 @@ def put(
     if if_match is not None:
         return conditional.replace(calls, key, if_match, context, params, options.timeout)
     return writing.put(calls, key, full, value, context, params, calls.deadline_ms(options.timeout))
+
+
+def prepared_put(
+    calls: CallContext, key: Key, value: Any, context: Auto | None, options: WriteArgs
+) -> Callable[[], Flow[Written]]:
+    """Encode a value now, because it may be mutated. Return a function that starts its put."""
+    try:
+        payload = calls.coder.encode(key, value)
+    except CodecError as error:  # fails only this key
+        return partial(failing, error)
+
+    def begin() -> Flow[Written]:
+        params, until = calls.put_params(options, payload), calls.deadline_ms(options.timeout)
+        return writing.put(calls, key, calls.full_key(key), value, context, params, until)
+
+    return begin
 
 
 def delete(

@@ -7,7 +7,7 @@ from typing import Any
 from dynamo.client import merge as merges
 from dynamo.client.calls import writing
 from dynamo.client.calls.call_context import CallContext
-from dynamo.client.calls.merging import call_merge, encode_derived
+from dynamo.client.calls.merging import call_merge
 from dynamo.client.calls.responses import (
     Identical,
     ValuesResponse,
@@ -69,7 +69,7 @@ def encode_replacement(
 ) -> bytes:
     """Encode a value that was computed from a response, or raise ConflictError."""
     try:
-        return encode_derived(calls.coder, key, value, payloads_of(read.values), merge)
+        return calls.coder.encode_derived(key, value, payloads_of(read.values), merge)
     except merges.Undecided:
         siblings = calls.decode_all(key, read.values)
         raise writing.conflict_error(calls, key, siblings, read, False, NEEDS_NEWER_CLASS) from None

@@ -6,39 +6,47 @@ of many byte strings, called pages, and its size does not depend on the length o
     record = digest of caller and key, 12 bytes | length, 3 bytes | data
 
 The digest selects the page. Over budget, the page being written drops its oldest records, so
-eviction is roughly oldest first and never pauses the client. Evicted digests go into a Bloom
-filter, which lets a write tell a forgotten read from a key that was never read. The filter is never
-cleared: it can report a key wrongly, but cannot miss one.
+eviction is roughly oldest first and never pauses the client. `EvictedKeys` lets a write tell a
+forgotten read from a key that was never read.
 """
 
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from hashlib import blake2b
-from struct import Struct
 from typing import Any
 
+from dynamo.client.causality.evicted_keys import EvictedKeys
 from dynamo.client.options import CONTEXT_BYTES_DEFAULT
 
 PAGE_BYTES = 4096  # on average, when the budget is used up
 PAGE_OVERHEAD = 128  # the bytes object and its dictionary entry
-FILTER_SHARE = 8  # the Bloom filter gets one eighth of the budget
+EVICTED_KEYS_SHARE = 3 / 8  # of the budget
 _DIGEST, _LENGTH = 12, 3
 _HEAD = _DIGEST + _LENGTH
-_hashes = Struct("<III").unpack
 
 
 class Archive:
     """Maps a caller's number and a full key to bytes. One client's threads share it."""
 
-    __slots__ = ("_evicted", "_lock", "_page_count", "_pages", "_room", "_used", "budget", "in_use")
+    __slots__ = (
+        "_evicted",
+        "_lock",
+        "_page_count",
+        "_pages",
+        "_room",
+        "_used",
+        "budget",
+        "has_evicted",
+        "in_use",
+    )
 
     def __init__(self, lock: AbstractContextManager[Any]) -> None:
         self._lock = lock
         self._pages: dict[int, bytes] = {}
-        self._evicted = bytearray()  # the Bloom filter, allocated by the first eviction
         self._used = 0
         self.in_use = False  # lets callers skip lookups, since most clients never archive anything
+        self.has_evicted = False
         self.set_budget(CONTEXT_BYTES_DEFAULT)
 
     def set_budget(self, budget: int) -> None:
@@ -46,7 +54,9 @@ class Archive:
         if not self._pages:
             self.budget = budget
             self._page_count = max(budget // PAGE_BYTES, 1)
-            self._room = budget - budget // FILTER_SHARE - self._page_count * PAGE_OVERHEAD
+            evicted_bytes = int(budget * EVICTED_KEYS_SHARE)
+            self._evicted = EvictedKeys(evicted_bytes)
+            self._room = budget - evicted_bytes - self._page_count * PAGE_OVERHEAD
 
     def get(self, caller: int, key: bytes) -> bytes:
         """Return the stored data, or b"" if there is none."""
@@ -72,22 +82,15 @@ class Archive:
             if data:
                 page += digest + len(data).to_bytes(_LENGTH, "big") + data
             while page and self._used - before + len(page) > self._room:
-                self._note_evicted(page[:_DIGEST])
+                self.has_evicted = True
+                self._evicted.add(page[:_DIGEST])
                 page = page[_end(page, 0) :]
             self._used += len(page) - before
             self._pages[number] = page
 
     def was_evicted(self, caller: int, key: bytes) -> bool:
-        """Whether a record may have been evicted. False is certain."""
-        bits = self._evicted
-        return bool(bits) and all(
-            bits[(bit >> 3) % len(bits)] & 1 << (bit & 7) for bit in _hashes(_digest(caller, key))
-        )
-
-    def _note_evicted(self, digest: bytes) -> None:
-        bits = self._evicted = self._evicted or bytearray(max(self.budget // FILTER_SHARE, 1))
-        for bit in _hashes(digest):
-            bits[(bit >> 3) % len(bits)] |= 1 << (bit & 7)
+        """Whether a record is among those that were evicted last."""
+        return self.has_evicted and _digest(caller, key) in self._evicted
 
     def _page_of(self, digest: bytes) -> int:
         return int.from_bytes(digest, "big") % self._page_count

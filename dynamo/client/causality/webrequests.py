@@ -1,19 +1,20 @@
 """Runs each request of a web framework in its own `dynamo.request` scope.
 
-Flask and Django (under WSGI) are detected automatically. Wrap any other application:
+Flask, Starlette, FastAPI and Django under WSGI need no wrapper (see `frameworks`). For others:
 
-    app.wsgi_app = dynamo.per_request(app.wsgi_app)           WSGI
-    app.add_middleware(dynamo.per_request)                    Starlette, FastAPI
+    application = dynamo.per_request(application)             WSGI
     application = dynamo.per_request(get_asgi_application())  ASGI
 """
 
 from __future__ import annotations
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any
 
-from dynamo.client.causality import callers
+from dynamo.client.causality import frameworks, scopes
 
 
 def per_request(app: Callable[..., Any]) -> Callable[..., Any]:
@@ -26,7 +27,8 @@ def _is_asgi(app: Callable[..., Any]) -> bool:
     if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(call):
         return True
     try:
-        inspect.signature(app).bind(None, None)  # environ, start_response
+        signature = inspect.signature(app, annotation_format=Format.FORWARDREF)
+        signature.bind(None, None)  # environ, start_response
     except TypeError:
         return True
     except ValueError:  # a C function without a signature
@@ -39,11 +41,7 @@ class _Asgi:
         self.app = app
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        if scope["type"] == "lifespan":
-            await self.app(scope, receive, send)
-            return
-        with callers.request():
-            await self.app(scope, receive, send)
+        await frameworks.serve(partial(self.app, scope, receive, send), scope)
 
 
 class _Wsgi:
@@ -51,25 +49,25 @@ class _Wsgi:
         self.app = app
 
     def __call__(self, environ: Any, start_response: Any) -> Iterable[bytes]:
-        request = callers.request()
-        with request:
+        with scopes.request() as request:
             body: Iterable[bytes] = self.app(environ, start_response)
-        # A list is already complete, and wrapping a file would disable the server's sendfile.
-        wrapper = environ.get("wsgi.file_wrapper")
-        if isinstance(body, list | tuple) or (
-            isinstance(wrapper, type) and isinstance(body, wrapper)
-        ):
-            return body
-        return _Body(body, request)
+            # A list is already complete, and wrapping a file would disable the server's sendfile.
+            wrapper = environ.get("wsgi.file_wrapper")
+            if isinstance(body, list | tuple) or (
+                isinstance(wrapper, type) and isinstance(body, wrapper)
+            ):
+                return body
+            return _Body(body, request)
 
 
 class _Body:
-    """A streamed response body, generated inside its request's scope."""
+    """A streamed response body, generated inside its request, which lasts until `close`."""
 
-    def __init__(self, body: Iterable[bytes], request: callers.request) -> None:
+    def __init__(self, body: Iterable[bytes], request: scopes.request) -> None:
         self._body = body
         self._request = request
         self._parts: Iterator[bytes] | None = None
+        scopes.hold(request, id(self))
 
     def __iter__(self) -> _Body:
         return self
@@ -82,7 +80,7 @@ class _Body:
 
     def close(self) -> None:
         """Close the body. Servers call this even if it was not sent completely."""
-        close = getattr(self._body, "close", None)
-        if close is not None:
-            with self._request:
+        with self._request:
+            scopes.release(self._request, id(self))
+            if (close := getattr(self._body, "close", None)) is not None:
                 close()

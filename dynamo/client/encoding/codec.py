@@ -29,6 +29,7 @@ from dynamo.client.encoding import undeclared, values
 from dynamo.client.encoding.comparison import Path, difference, shown_path
 from dynamo.client.encoding.typed import Typed
 from dynamo.client.errors import CodecError, ConfigurationError
+from dynamo.client.merge import Merge, Undecided, discards_siblings
 from dynamo.core.base.sort_keys import SortKey
 
 AUTO, RAW, JSON, UTF8, CONVERGENT, PICKLE = 1, 2, 3, 4, 5, 6
@@ -277,32 +278,58 @@ class Coder:
                 codec=self.name,
             ) from error
 
-    def undeclared_fields(self, payload: bytes) -> undeclared.Found | None:
-        """Return the fields of a valid payload that the bucket's type does not declare."""
+    def encode_derived(self, key: SortKey, value: Any, sources: list[bytes], merge: Merge) -> bytes:
+        """Encode a value that was computed from stored payloads, keeping their undeclared fields.
+
+        Raises Undecided if only a newer class can merge those fields.
+        """
+        payload = self.encode(key, value)
         if self._typed is None:
+            return payload
+        sources = sources[:1] if len(set(sources)) == 1 else sources
+        fields = [self._undeclared_fields(self._typed, source) for source in sources]
+        if len(sources) > 1 and any(fields):
+            chosen = self._chosen_sibling(key, sources, merge)
+            fields = fields if chosen is None else [fields[chosen]]
+        if not any(fields):
+            return payload
+        try:
+            return self._with_fields(self._typed, value, payload, list(filter(None, fields)))
+        except Exception as error:
+            if len(fields) > 1:
+                raise Undecided from error
+            raise self._encoding_error(key, error) from error
+
+    def _chosen_sibling(self, key: SortKey, sources: list[bytes], merge: Merge) -> int | None:
+        """Return the position of the sibling that a merge function chooses, if any."""
+        siblings = [self.decode(key, source) for source in sources]
+        merged = merge(list(siblings))
+        unchanged = (self.decode(key, source) for source in sources)
+        equal = [n for n, sibling in enumerate(unchanged) if not difference(merged, sibling)]
+        if len(equal) > 1 and not discards_siblings(merge):  # only undeclared fields differ
             return None
+        return next((n for n in equal if siblings[n] is merged), None)
+
+    def _undeclared_fields(self, typed: Typed, payload: bytes) -> undeclared.Found | None:
+        """Return the fields of a valid payload that the bucket's type does not declare."""
         decode = self._decode if payload[:1] == self._tag else self._other_decoder(payload)
         # Decoded twice, because a validator may change its input.
-        return undeclared.find(self._typed.load(decode(payload[1:])), decode(payload[1:]))
+        return undeclared.find(typed.load(decode(payload[1:])), decode(payload[1:]))
 
-    def with_fields(
-        self, key: SortKey, value: Any, payload: bytes, fields: list[undeclared.Found]
+    def _with_fields(
+        self, typed: Typed, value: Any, payload: bytes, fields: list[undeclared.Found]
     ) -> bytes:
         """Add the undeclared fields of earlier values to `payload`, which stores `value`."""
-        assert self._typed is not None, "only a typed bucket has undeclared fields"
-        typed, data = self._typed, payload[1:]
-        try:
-            additions = undeclared.additions(fields, typed.validated(value), self._decode(data))
-            expected = typed.load(self._decode(data))
-            for group in undeclared.groups(additions):
-                extended = self._encode(undeclared.extended(self._decode(data), group))
-                # A validator may read a field that the class lacks, such as one that was renamed.
-                if not difference(expected, typed.load(self._decode(extended))):
-                    data = extended
-                    if len(group) == len(additions):
-                        break
-        except Exception as error:
-            raise self._encoding_error(key, error) from error
+        data = payload[1:]
+        additions = undeclared.additions(fields, typed.validated(value), self._decode(data))
+        expected = typed.load(self._decode(data))
+        for group in undeclared.groups(additions):
+            extended = self._encode(undeclared.extended(self._decode(data), group))
+            # A validator may read a field that the class lacks, such as one that was renamed.
+            if not difference(expected, typed.load(self._decode(extended))):
+                data = extended
+                if len(group) == len(additions):
+                    break
         return self._tag + data
 
     def _other_decoder(self, payload: bytes) -> Callable[[bytes], Any]:

@@ -10,16 +10,16 @@ from typing import Any
 from dynamo.client.calls import writing
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.guarantees import SessionContexts
-from dynamo.client.causality import context_cache
+from dynamo.client.causality import caller_contexts, context_cache
 from dynamo.client.causality.archive import Archive
-from dynamo.client.causality.callers import Callers, request
+from dynamo.client.causality.caller_contexts import CallerContexts
 from dynamo.client.causality.context_cache import (
     CachedContext,
-    CallerContexts,
     ContextCache,
     SharedContexts,
     SharedKeyState,
 )
+from dynamo.client.causality.scopes import request
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.queues import Queues
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
@@ -40,7 +40,8 @@ def swarm(scenario: Draw) -> Draw:
 def older_read_replaces_own_write(patcher: Patcher) -> None:
     """A read that began before its caller's put ended replaces the context of that put."""
     real = context_cache.after_read
-    patcher.set(context_cache, "after_read", lambda cached, *rest: real(None, *rest))
+    for module in context_cache, caller_contexts:
+        patcher.set(module, "after_read", lambda cached, *rest: real(None, *rest))
 
 
 @bug("a put replaces only what its own thread has read", "I35", trigger=swarm)
@@ -56,12 +57,12 @@ def threads_share_their_reads(patcher: Patcher) -> None:
 @bug("a put replaces only what its own request has read", "I35", trigger=swarm)
 def requests_share_their_reads(patcher: Patcher) -> None:
     """All web requests of a client have one context cache."""
-    real, only = request.memory, request()
+    real, only = request._cache, request()
 
-    def memory(self: request, callers: Callers) -> ContextCache:
-        return real(only, callers)
+    def cache(self: request, shared: SharedContexts) -> ContextCache:
+        return real(only, shared)
 
-    patcher.set(request, "memory", memory)
+    patcher.set(request, "_cache", cache)
 
 
 @bug("a read protects a later put, however many reads follow", "I35", trigger=swarm)

@@ -139,7 +139,7 @@ def rejected_write_back_counts_as_read(patcher: Patcher) -> None:
 
     def record(calls: Any, op: Op, contexts: Any) -> None:
         if isinstance(op.response, m.Conflict):
-            contexts.put(op.key, op.response.context, op.ended_ms, True)
+            contexts.put(op.key, op.response.context, True)
         real(calls, op, contexts)
 
     patcher.set(writing, "record_unknown_outcome", record)

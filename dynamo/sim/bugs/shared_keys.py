@@ -9,7 +9,8 @@ from msgspec import structs
 
 from dynamo.client.calls import write_back, writing
 from dynamo.client.calls.call_context import CallContext
-from dynamo.client.causality.context_cache import CallerContexts, ContextCache, SharedContexts
+from dynamo.client.causality.caller_contexts import CallerContexts
+from dynamo.client.causality.context_cache import ContextCache, SharedContexts
 from dynamo.client.causality.own_puts import OwnPuts
 from dynamo.client.causality.resent_puts import Sibling
 from dynamo.client.protocol.op import Op

@@ -6,9 +6,9 @@ It follows `developing/conflicts.md`, and learns only from the responses to each
     the caller has read it             the context of its last read, or of its own write since
     the option `plain_writes`          a plain put, except in a session
 
-A caller is a request, a session or a thread. A thread that has not used a key for `own_ms`, or
-ever, continues from the client's latest use of it in any thread. The oracle then checks that the
-ring replaces what that context covers.
+A caller is a request, a session or a thread. A thread that has not read a key continues from the
+client's latest use of it in any thread. The oracle then checks that the ring replaces what that
+context covers. The simulator has no asyncio tasks; `tests/shared_keys` has a model of those.
 
 Puts can overlap in a request, in a session, and among the threads that have not read the key
 themselves. A later put of that group joins their contexts to its own, and no other put does. An
@@ -43,7 +43,6 @@ class Basis(NamedTuple):
     contexts: tuple[bytes, ...] = ()
     is_read: tuple[bool, ...] = (False,)
     is_write: bool = False
-    at_ms: int = 0
     ended: int = 0  # from `ReadModel.now`
     is_own_read: tuple[bool, ...] = (False,)  # rather than the read of another thread
 
@@ -58,11 +57,11 @@ class OverlappingPuts(NamedTuple):
 class ReadModel:
     """The reads and writes of one client's callers."""
 
-    def __init__(self, own_ms: int, has_small_caches: bool) -> None:
+    def __init__(self, has_small_caches: bool) -> None:
         self.now = count(1).__next__  # orders the events of one millisecond
         self.has_evicted = False  # reads have exceeded `max_context_bytes`
+        self.has_lost = False  # a put has found no trace of an evicted read
         self.partial = {b""}  # contexts that only fallback nodes have returned
-        self._own_ms = own_ms
         self._has_small_caches = has_small_caches  # so that keys which were only written drop out
         self._uses: dict[Hashable, dict[bytes, dict[int, Basis]]] = {}  # latest caller last
         self._read_keys: set[tuple[Hashable, bytes]] = set()  # by any caller of a scope
@@ -88,7 +87,7 @@ class ReadModel:
         """
         own = self._callers_of(caller, get.key).get(caller.number)
         if own is None or not own.is_write or began > own.ended:
-            basis = Basis((context,), (True,), False, get.ended_ms, self.now())
+            basis = Basis((context,), (True,), False, self.now())
         elif is_purged or self._has_small_caches:
             basis = own._replace(contexts=(*own.contexts, context), is_read=(True,))
         else:
@@ -110,22 +109,22 @@ class ReadModel:
             return  # no context covers both this put and what the caller read before
         own = self._callers_of(caller, put.key).get(caller.number, Basis())
         is_read = (True,) if is_based else own.is_read
-        if not is_based and True in is_read and not self._is_kept(caller, own, put.ended_ms):
+        if not is_based and True in is_read and self.has_evicted:
             is_read = (True, False)
-        is_own_read = self._is_own_read(caller, put.key, put.ended_ms)
+        is_own_read = self._is_own_read(caller, put.key)
         if automatic is not None:
             self._record_overlapping(caller, automatic, context, is_own_read)
         elif is_based:
             is_own_read = (True,)
-        basis = Basis((context,), is_read, True, put.ended_ms, self.now(), is_own_read)
+        basis = Basis((context,), is_read, True, self.now(), is_own_read)
         self._record(caller, put.key, basis)
 
-    def _is_own_read(self, caller: Identity, key: bytes, now_ms: int) -> tuple[bool, ...]:
+    def _is_own_read(self, caller: Identity, key: bytes) -> tuple[bool, ...]:
         """Whether the caller is a thread whose own read of the key counts, so it joins nothing."""
         own = self._callers_of(caller, key).get(caller.number)
         if own is None or caller.scope != THREADS:
             return (False,)
-        if True in own.is_own_read and not self._is_kept(caller, own, now_ms):
+        if True in own.is_own_read and self.has_evicted:
             return (True, False)
         return own.is_own_read
 
@@ -153,34 +152,28 @@ class ReadModel:
                 if True in basis.is_read:
                     self._record(restored, key, basis._replace(is_write=False))
 
-    def _is_kept(self, caller: Identity, own: Basis, now_ms: int) -> bool:
-        """Whether the client must still use the caller's own entry."""
-        is_expired = caller.scope == THREADS and now_ms - own.at_ms >= self._own_ms
-        is_dropped = self._has_small_caches and (self.has_evicted or False in own.is_read)
-        return not is_expired and not is_dropped
-
-    def _bases(self, caller: Identity, key: bytes, now_ms: int) -> list[Basis]:
+    def _bases(self, caller: Identity, key: bytes) -> list[Basis]:
         """Return the uses on which the caller's next put may be based."""
         uses = self._callers_of(caller, key)
-        own = uses.get(caller.number)
-        if caller.scope != THREADS or not uses or (own and self._is_kept(caller, own, now_ms)):
-            return [own or Basis()]
-        *_, latest = uses.values()
-        is_read = (True,) if (caller.scope, key) in self._read_keys else (False,)
-        shared = latest._replace(is_read=is_read)
-        return [own, shared] if own and now_ms - own.at_ms < self._own_ms else [shared]
+        own = uses.get(caller.number, Basis())
+        bases = [own]
+        if caller.scope == THREADS and uses and (False in own.is_own_read or self.has_lost):
+            *_, latest = uses.values()
+            shared = latest._replace(is_read=((caller.scope, key) in self._read_keys,))
+            bases = [own, shared] if own.contexts and self.has_evicted else [shared]
+        return [*bases, Basis()] if self.has_lost else bases
 
-    def fault(self, caller: Identity, put: Op, now_ms: int, ignores_reads: bool = False) -> str:
+    def fault(self, caller: Identity, put: Op, ignores_reads: bool = False) -> str:
         """Return what is wrong with the first request of a put without `context=`, or ""."""
         if ignores_reads:
             is_plain = put.mode == m.AUTO and m.is_plain_overwrite(put.flags)
             return "" if is_plain else "depends on a read, despite plain_writes"
-        bases = self._bases(caller, put.key, now_ms)
+        bases = self._bases(caller, put.key)
         contexts = [context for basis in bases for context in basis.contexts]
         if put.mode != m.AUTO:
             first = split(put.context)[0]
             if any(True in basis.is_read and first in basis.contexts for basis in bases):
-                return self._joining_fault(caller, put, now_ms)
+                return self._joining_fault(caller, put)
             if any(True in basis.is_read for basis in bases):
                 return "is based on something other than its caller's last read or write"
             return "is based on a read, but its caller has not read the key"
@@ -193,17 +186,18 @@ class ReadModel:
             return ""
         return "overwrites the current value, although its caller has read the key"
 
-    def _joining_fault(self, caller: Identity, put: Op, now_ms: int) -> str:
+    def _joining_fault(self, caller: Identity, put: Op) -> str:
         _, *joined = split(put.context)
-        puts, is_own_read = (
-            self._puts_of(caller, put.key),
-            self._is_own_read(caller, put.key, now_ms),
-        )
+        puts, is_own_read = self._puts_of(caller, put.key), self._is_own_read(caller, put.key)
+        own, due = self._callers_of(caller, put.key).get(caller.number), puts.due
+        if own is not None and caller.scope == THREADS and False in is_own_read:
+            puts.joinable.update(own.contexts)  # the other thread's read may have overlapped them
+            due = due if self._has_small_caches else [*due, *own.contexts]
         if joined and False not in is_own_read:
             return "replaces the puts of other threads, although its own has read the key"
         if not puts.joinable.issuperset(joined):
             return "joins a context that is not from an overlapping put"
-        if True not in is_own_read and _not_covered(puts.due, put.context):
+        if True not in is_own_read and _not_covered(due, put.context):
             return "leaves an acknowledged put that it must replace"
         return ""
 

@@ -87,7 +87,7 @@ def elements(payload: bytes) -> list[str]:
     return [head.decode(errors="replace"), *filter(None, body.decode(errors="replace").split(","))]
 
 
-class SimulatedBucket:
+class SimulatedBucket(ValueCoder):
     """A call context and its codec, which labels each value with the write that puts it.
 
     Values are lists of elements. Bytes stand for a value of that size, with no elements.

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.responses import ValuesResponse
+from dynamo.client.calls.writing import DELETE_AGAIN
 from dynamo.client.errors import ConflictError, DynamoError
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.client.protocol.queues import OpenOps
@@ -277,7 +278,7 @@ class ObservedCall(SimulatedBucket):
         ignores_reads = self.has_plain_writes and self.caller.session is None
         if ignores_reads:
             world.mark("put with plain_writes")
-        return self.process.model.fault(self.caller.identity, op, world.now_ms, ignores_reads)
+        return self.process.model.fault(self.caller.identity, op, ignores_reads)
 
     def _check_repetition(self, last: Op, write: Write) -> None:
         """Check that a put is repeated only to replace its caller's own uncertain writes."""
@@ -383,7 +384,7 @@ class ObservedCall(SimulatedBucket):
                 progress.read = None
             is_held = ops and progress.held is not None and not progress.held.done
             if progress.acknowledged and (self.is_read or not (op or is_held)):
-                if self.is_read or error is None:
+                if self.is_read or error is None or _has_left_a_value(progress.first_put, error):
                     self._record_write(progress.acknowledged, progress.first_put)
                 progress.acknowledged = None
 
@@ -441,3 +442,8 @@ class OpaqueCall(ObservedCall):
         write = self._client.oracle.writes[op.waiter]
         status = self._client.record_outcome(op, write)
         return PutResult(write, status, isinstance(op.response, m.Conflict), None)
+
+
+def _has_left_a_value(first: Op | None, error: DynamoError) -> bool:
+    """Whether a delete after a read has been completed, and has raised because a value remains."""
+    return error.hint == DELETE_AGAIN and first is not None and first.mode == m.CAUSAL

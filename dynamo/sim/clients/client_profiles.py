@@ -14,7 +14,6 @@ import random
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from dynamo.client.causality.context_cache import OWN_CONTEXT_MS
 from dynamo.client.options import CONTEXT_BYTES_DEFAULT
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
@@ -79,7 +78,6 @@ class ClientProfile:
     merges: bool = False  # it has a merge function, whose result is written back
     cached_keys: int = 0  # the size of each context cache; 0 for the default
     context_bytes: int = CONTEXT_BYTES_DEFAULT  # its `max_context_bytes`
-    own_ms: int = OWN_CONTEXT_MS  # how long a thread prefers its own context of a key
     large_scale: int = 1  # multiplies the size of the `large` values
     groups_calls: bool = False  # operations that are due together reach the engine in one call
     plain_writes: float = 0.0  # share of calls through a handle with that option

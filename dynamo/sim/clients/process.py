@@ -53,6 +53,7 @@ class RepeatableArchive(Archive):
         super().__init__(nullcontext())
         self._model = model
         self._numbers: dict[int, int] = {}
+        self._stored: dict[tuple[int, bytes], bytes] = {}  # without evictions
 
     def _number(self, caller: int) -> int:
         return self._numbers.setdefault(caller, len(self._numbers))
@@ -62,10 +63,14 @@ class RepeatableArchive(Archive):
 
     def put(self, caller: int, key: bytes, data: bytes) -> None:
         super().put(self._number(caller), key, data)
-        self._model.has_evicted = bool(self._evicted)
+        self._stored[caller, key] = data
+        self._model.has_evicted = self.has_evicted
 
     def was_evicted(self, caller: int, key: bytes) -> bool:
-        return super().was_evicted(self._number(caller), key)
+        is_remembered = super().was_evicted(self._number(caller), key)
+        if not is_remembered and self._stored.get((caller, key)) and not self.get(caller, key):
+            self._model.has_lost = True
+        return is_remembered
 
 
 class Process(callers.Callers):
@@ -74,9 +79,9 @@ class Process(callers.Callers):
     def __init__(self, profile: ClientProfile, rng: random.Random) -> None:
         super().__init__()
         self.loop = object()  # has no tasks, unlike a loop in which the simulator may be running
-        self.model = ReadModel(profile.own_ms, bool(profile.cached_keys))
+        self.model = ReadModel(bool(profile.cached_keys))
         self.shared = context_cache.SharedContexts(
-            nullcontext(), profile.cached_keys or context_cache.KEYS_MAX, profile.own_ms
+            nullcontext(), profile.cached_keys or context_cache.KEYS_MAX
         )
         self.shared.archive = RepeatableArchive(self.model)
         self.shared.archive.set_budget(profile.context_bytes)

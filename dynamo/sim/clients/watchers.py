@@ -13,6 +13,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from dynamo.client.calls.call_context import ValueCoder
 from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.errors import DynamoError
 from dynamo.client.options import Options
@@ -42,7 +43,7 @@ RECOVERY_MS = 10_000  # to notice a lost WAIT, subscribe again and read
 DISCONNECT_EVERY = 8  # seeds; the check takes several simulated seconds
 
 
-class Undecoded:
+class Undecoded(ValueCoder):
     """The codec of a simulated watch, which checks payloads."""
 
     def encode(self, key: Any, value: bytes) -> bytes:

@@ -162,7 +162,7 @@ CALLERS = {
         call_option(cached_keys=(1, 2, 4), context_bytes=(600, 2_000, 1 << 20)),
         actions(bulk=2, auto=4),
     ),
-    "idle threads": _feature(call_option(own_ms=(20, 200)), actions(auto=4)),
+    "automatic contexts": _feature(actions(auto=4)),
     "grouped calls": _feature(
         workloads.grouped_calls, seen="operations started together", chance=0.5
     ),

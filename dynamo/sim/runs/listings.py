@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from dynamo.client.calls.call_context import ReadArgs
+from dynamo.client.calls.call_context import ReadArgs, ValueCoder
 from dynamo.client.calls.ranges import RangeWalk, span_of
 from dynamo.client.calls.scan import ScanWalk
 from dynamo.client.errors import DynamoError
@@ -46,7 +46,7 @@ class Listing(NamedTuple):
         return bool(read) and self.values[key] in (None, read)
 
 
-class _NoCodec:
+class _NoCodec(ValueCoder):
     """Listings return payloads, and never decode them."""
 
     def encode(self, key: Any, value: Any) -> bytes:

@@ -18,8 +18,9 @@ class SetCall(Call):
 
     def delete(self):
         """After a read, remove only what was read, except under last write wins."""
-        has_read, replaced = self.caller.basis(self.key.now)
-        is_plain, shares_its_read = self.plain_writes or not has_read, self.caller.shares_its_read
+        if not (is_plain := self.plain_writes or not self.caller.has_read()):
+            reader, shared_puts = self.caller.reader, self.caller.shared_puts()
+            replaced = self.caller.basis()
         while not (request := (yield from self.write(lambda request: None))).is_stored:
             require(is_plain, "a delete after a read is never refused")
         if is_plain or self.key.last_write_wins:
@@ -31,7 +32,7 @@ class SetCall(Call):
         if is_plain:
             self.count_plain_write(version)
         else:
-            self.count_put_after_read(version, shares_its_read)
+            self.count_put_after_read(version, reader, shared_puts)
         return self.key.read().values
 
     def _changed(self, added, removed, ttl):

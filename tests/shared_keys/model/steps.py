@@ -4,11 +4,11 @@ A call is a generator that waits wherever it sends a request, because other call
 time may pass, before that request arrives. It then receives a `Request`.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from tests.shared_keys.model.key import Key, Version, tick
-from tests.shared_keys.model.reads import Caller, Use
+from tests.shared_keys.model.key import Key, Read, Version, tick
+from tests.shared_keys.model.reads import AWAITED, OWN, Caller, Use
 
 READ, WRITE, ANY = "read", "write", "read or write"
 
@@ -47,6 +47,7 @@ class Steps:
     plain_writes: bool = False
     began: int = field(default_factory=tick)
     gives_up_with: tuple = ()  # the errors that it may raise once it is late
+    after_write: Read | None = None  # the key after its last acknowledged write
 
     def look(self):
         if (yield READ).is_timed_out:
@@ -84,7 +85,7 @@ class Steps:
         if request.is_timed_out:
             self.caller.scope.unknown_outcomes.add(version)
             raise Raises("QuorumTimeout")
-        read = self.key.read()
+        read = self.after_write = self.key.read()
         return [] if read.live in ([], [version]) else read.values
 
     def store_merged(self, request, read, value, expiry):
@@ -126,29 +127,27 @@ class Steps:
         """A read that began before the caller's last write ended does not follow that write."""
         use = self.caller.last
         if not use.is_write or self.began > use.ended:
-            use = Use(read.versions, at=self.key.now)
-        use.has_read, use.is_inherited = True, False
-        self.caller.remember(use)
+            use = Use(read.versions, OWN)
+        self.caller.remember(replace(use, reader=min(use.reader, AWAITED)), True)
         return read
 
-    def count_write(self, version, has_read=True, is_inherited=False):
+    def count_write(self, version, reader=OWN, is_read=True):
         """The caller's next put replaces this write, but none of its siblings."""
         is_alone = self.key.read().live in ([], [version])
         versions = frozenset(self.key.versions if is_alone else [version])
-        self.caller.remember(Use(versions, has_read, is_inherited, True, self.key.now))
+        self.caller.remember(Use(versions, reader, True), is_read)
 
-    def count_put_after_read(self, version, shares_its_read):
-        self.count_write(version, is_inherited=shares_its_read)
-        if shares_its_read:
-            self.caller.scope.own_puts.add(version)
+    def count_put_after_read(self, version, reader, shared_puts):
+        self.count_write(version, reader)
+        shared_puts |= self.caller.last.versions
 
     def count_plain_write(self, version):
         if self.key.read().live in ([], [version]):
-            self.count_write(version, self.caller.last.has_read, self.caller.last.is_inherited)
+            self.count_write(version, self.caller.last.reader, is_read=False)
 
     def count_write_without_read(self, version):
         """`add` and `touch` do not change whether the caller has read the key."""
-        if self.caller.basis(self.key.now)[0]:
-            self.count_put_after_read(version, self.caller.shares_its_read)
+        if self.caller.has_read():
+            self.count_put_after_read(version, self.caller.reader, self.caller.shared_puts())
         else:
             self.count_plain_write(version)
