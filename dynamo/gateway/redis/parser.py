@@ -13,7 +13,7 @@ from dynamo.gateway.redis.replies import UNSUPPORTED, ReplyError, shown
 INLINE_BYTES_MAX = 64 << 10
 HEADER_BYTES_MAX = 24
 # An oversized request within these limits is skipped, so that its connection remains usable.
-SKIPPED_ARGUMENTS_MAX, SKIPPED_BYTES_MAX = 1 << 20, 512 << 20
+SKIPPED_ARGUMENTS_MAX, SKIPPED_BYTES_MAX = (1 << 31) - 1, 512 << 20
 KEPT_BYTES_MAX = 2_048  # of the name and the key of a skipped request
 ARGUMENT_OVERHEAD = 40  # the memory of an empty argument
 

@@ -122,6 +122,11 @@ def test_an_oversized_request_is_rejected_at_its_end():
     assert (parse([oversized[:-1]]), parse([oversized])) == ([], [TOO_LARGE])
 
 
+def test_a_request_with_millions_of_arguments_does_not_close_the_connection():
+    """redis-py would then repeat the commands before it."""
+    assert parse([b"*2000000\r\n$3\r\nDEL\r\n"]) == []
+
+
 @pytest.mark.parametrize(
     ("header", "repeated", "limit"),
     [
