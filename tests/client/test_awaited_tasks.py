@@ -214,6 +214,26 @@ def test_a_task_uses_the_read_of_a_creator_that_has_finished(ring):
     assert ring.run_async(main) == [["mine", "theirs"]]
 
 
+def test_each_task_that_awaits_a_shared_read_has_its_own_copy(ring):
+    async def main(kv):
+        async def add_item(item, delay, work):
+            await asyncio.sleep(delay)
+            cart = await read
+            await asyncio.sleep(work)
+            return (await kv.put("shared", [*cart, item])).siblings
+
+        async def load():
+            cart = await kv.get("shared")
+            await asyncio.sleep(1)
+            return cart
+
+        await write_elsewhere(kv, "shared", [])
+        read = asyncio.create_task(load())
+        return await asyncio.gather(add_item("a", 0, 1), add_item("b", 0, 2), add_item("c", 0.5, 3))
+
+    assert ring.run_async(main)[0][-1] == [["c"], ["b"], ["a"]]
+
+
 def plain_factory(loop, coroutine, **options):
     return asyncio.Task(coroutine, loop=loop, **options)
 

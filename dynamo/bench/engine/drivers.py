@@ -89,7 +89,8 @@ class DynamoDriver(StoreDriver):
     def __init__(
         self, url: str, bucket: str, ttl: float | None = None, groups: int = 0, **options: Any
     ) -> None:
-        self._client = dynamo.connect_async(url, **{"wait": 10.0, **options})
+        defaults = {"wait": 10.0, "on_context_lost": "warn"}  # a workload may have any size
+        self._client = dynamo.connect_async(url, **(defaults | options))
         self._bucket = self._client.bucket(bucket, codec="auto")
         self._fields = self._client.bucket(bucket, codec="auto", merge=merge_fields)
         self._groups = [self._bucket.group(f"thread{number}") for number in range(groups)]

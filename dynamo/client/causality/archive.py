@@ -16,12 +16,13 @@ from contextlib import AbstractContextManager
 from hashlib import blake2b
 from typing import Any
 
-from dynamo.client.causality.evicted_keys import EvictedKeys
+from dynamo.client.causality.evicted_keys import BYTES_PER_KEY, EvictedKeys
 from dynamo.client.options import CONTEXT_BYTES_DEFAULT
 
 PAGE_BYTES = 4096  # on average, when the budget is used up
 PAGE_OVERHEAD = 128  # the bytes object and its dictionary entry
-EVICTED_KEYS_SHARE = 3 / 8  # of the budget
+EVICTED_KEYS_DEFAULT = 10_000_000  # remembered with the default budget
+EVICTED_KEYS_SHARE = EVICTED_KEYS_DEFAULT * BYTES_PER_KEY / CONTEXT_BYTES_DEFAULT
 _DIGEST, _LENGTH = 12, 3
 _HEAD = _DIGEST + _LENGTH
 

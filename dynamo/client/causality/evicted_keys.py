@@ -3,8 +3,6 @@
 A digest selects a slot, which keeps four other bytes of it. A full slot drops its oldest entry.
 Unlike a Bloom filter, the set thus never fills up: a digest that was not added is found with a
 probability of at most 1,024 / 2^32, or one in four million. A put looks for a few digests.
-
-Slots fill unevenly, so a digest is all but certain to remain for 840 additions per slot.
 """
 
 from __future__ import annotations
@@ -12,6 +10,8 @@ from __future__ import annotations
 ENTRY_BYTES = 4
 SLOT_BYTES = 1_024 * ENTRY_BYTES
 SLOT_OVERHEAD = 128  # the bytes object and its dictionary entry
+# Slots fill unevenly. A digest is all but certain to remain for 840 additions per slot.
+BYTES_PER_KEY = (SLOT_BYTES + SLOT_OVERHEAD) / 840
 
 
 class EvictedKeys:

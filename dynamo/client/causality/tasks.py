@@ -15,8 +15,10 @@ import sys
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import islice
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 from weakref import ref
+
+from msgspec import Struct
 
 from dynamo.client.causality.context_cache import logical_time
 
@@ -31,7 +33,7 @@ class Listener(Protocol):
         """Pass a task's state on to running tasks. Each maps to whether it awaits that task."""
 
 
-class Origin(NamedTuple):
+class Origin(Struct, frozen=True):
     """What a new task inherits from its creator."""
 
     loop: Any
@@ -67,12 +69,14 @@ class TaskRecord:
             origin = Origin(loop, ())
         is_from_factory = origin.coroutine_id == id(task.get_coro())
         if len(awaiters) == 1 and not is_from_factory:
-            origin = awaiters[0].as_origin(loop)
+            origin = next(iter(awaiters)).as_origin(loop)
         self.ancestors = origin.ancestors  # the parent first
         self.created = origin.created if is_from_factory else None
-        self._heirs = dict.fromkeys(self.ancestors[:1], _is_one_call(task))
-        self._heirs |= dict.fromkeys(awaiters, True)
+        is_one_call = _is_one_call(task)
+        self._heirs = dict.fromkeys(self.ancestors[:1], is_one_call) | awaiters
         _records[number] = self
+        if is_one_call:  # it creates no task
+            return
         if task is sys.modules["asyncio"].current_task(loop):
             _origin.set(self.as_origin(loop))
         else:
@@ -92,7 +96,7 @@ class TaskRecord:
             task.add_done_callback(self._finish)
             for heir in self._heirs:
                 heir.children[self] = None
-        self._listeners = [*(other for other in self._listeners if other()), ref(listener)]
+        self._listeners = [other for other in self._listeners if other()] + [ref(listener)]
 
     def join_finished_children(self) -> None:
         """Handle the latest children now. A task can resume before their done callbacks run."""
@@ -101,9 +105,10 @@ class TaskRecord:
                 child._finish(task)
 
     def _finish(self, task: Any) -> None:
-        self.join_finished_children()
+        if self.children:
+            self.join_finished_children()
         listeners, self._listeners = self._listeners, []
-        heirs = self._heirs | dict.fromkeys(_awaiters(task), True) if listeners else {}
+        heirs = self._heirs | _awaiters(task) if listeners else {}
         self._detach()
         for listener in listeners:
             if (alive := listener()) is not None:
@@ -126,17 +131,19 @@ def record_of(task: Any) -> TaskRecord:
     return record
 
 
-def _awaiters(task: Any) -> list[TaskRecord]:
-    """Return the records of the tasks that await a task, also through other futures."""
-    asyncio, records = sys.modules["asyncio"], []
-    with suppress(RecursionError, TypeError):  # a cycle, or another implementation of tasks
+def _awaiters(task: Any) -> dict[TaskRecord, bool]:
+    """Return the tasks that await a task, also through other futures, as its heirs."""
+    asyncio, records = sys.modules["asyncio"], {}
+    try:
         graphs = list(asyncio.capture_call_graph(task, limit=0).awaited_by)
         for graph in graphs:
             if isinstance(graph.future, asyncio.Task):
-                records.append(record_of(graph.future))
+                records[record_of(graph.future)] = True
             else:
                 graphs += graph.awaited_by
-    return list(dict.fromkeys(records))
+    except RecursionError, TypeError:  # a cycle, or another implementation of tasks
+        pass
+    return records
 
 
 def _is_one_call(task: Any) -> bool:
