@@ -193,6 +193,20 @@ def test_the_archived_reads_of_an_awaited_task_count(small_caches: None, other_r
     assert asyncio.run(job()) == {("mine", "theirs")}
 
 
+def test_puts_in_awaited_tasks_need_no_more_budget_than_their_reads(small_caches: None) -> None:
+    async def job() -> None:
+        kv = FakeAsyncClient(max_context_bytes=48_000)
+        for key in KEYS:
+            await asyncio.gather(kv.put(key, "old"))
+        for key in KEYS:
+            await asyncio.gather(kv.get(key))
+        for key in KEYS:
+            await asyncio.gather(kv.put(key, "mine"))
+        assert not kv._calls.callers.shared.archive.has_evicted
+
+    asyncio.run(job())
+
+
 def test_evicted_keys_keep_the_latest_and_never_fill_up() -> None:
     """A hundredth of the default budget must remember a hundredth of ten million keys."""
     rng, budget = random.Random(1), int(CONTEXT_BYTES_DEFAULT * EVICTED_KEYS_SHARE) // 100

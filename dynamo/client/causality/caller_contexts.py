@@ -129,7 +129,7 @@ class CallerContexts(ContextCache):
             seen = lender._own(key, known)
             if seen is not None and seen.source == BORROWED:
                 seen = None
-            if seen is not None or lender._may_have_evicted(key):
+            if seen is not None or lender._may_have_evicted(key, known):
                 if latest is not None and lender._caller in known.lineage:
                     is_concurrent = child is not None and latest.ended > (child._created or 0)
                     if is_concurrent or (seen is not None and seen.source == CREATED):
@@ -148,10 +148,11 @@ class CallerContexts(ContextCache):
             return Basis(replace(latest, is_read=True, source=BORROWED))
         return FORGOTTEN if archive.was_evicted(SHARED, key) else UNREAD
 
-    def _may_have_evicted(self, key: bytes) -> bool:
+    def _may_have_evicted(self, key: bytes, known: SharedKeyState) -> bool:
         """Whether the archive may have evicted this caller's read, as its own or as the latest."""
         archive, numbers = self._shared_contexts.archive, self._archived_as
-        return bool(numbers) and any(archive.was_evicted(x, key) for x in (SHARED, *numbers))
+        own = numbers if known.is_read else ()  # each lookup could match by chance
+        return bool(numbers) and any(archive.was_evicted(x, key) for x in (SHARED, *own))
 
     def own_puts(self, key: bytes) -> OwnPuts | None:
         """See `ContextCache.own_puts`. The callers that use one read share their puts."""
@@ -311,4 +312,6 @@ class CallerContexts(ContextCache):
         newer = max(held, seen, key=_ended)
         newer.source = min(seen.source, max(held.source, AWAITED))
         newer.is_read = held.is_read or seen.is_read
+        if newer is seen and self._archived_as:  # the task has archived a copy that is now obsolete
+            self._shared_contexts.archive.put(self._caller, key, b"")
         return newer is seen
