@@ -234,6 +234,36 @@ def test_each_task_that_awaits_a_shared_read_has_its_own_copy(ring):
     assert ring.run_async(main)[0][-1] == [["c"], ["b"], ["a"]]
 
 
+def test_tasks_that_share_their_dependencies_take_no_exponential_time():
+    async def main():
+        kv, steps = FakeAsyncClient(), {}
+
+        def step(number):
+            steps[number] = steps.get(number) or asyncio.create_task(run(number))
+            return steps[number]
+
+        async def run(number):
+            if number < 2:
+                return await kv.get("k", number)
+            return sum(await asyncio.gather(step(number - 1), step(number - 2)))
+
+        return await step(80)
+
+    assert asyncio.run(main()) == 23_416_728_348_467_685
+
+
+def test_a_call_succeeds_at_the_end_of_a_long_chain_of_tasks():
+    async def main():
+        kv = FakeAsyncClient()
+
+        async def descend(depth):
+            return await (asyncio.create_task(descend(depth - 1)) if depth else kv.get("k", "end"))
+
+        return await descend(1_200)
+
+    assert asyncio.run(main()) == "end"
+
+
 def plain_factory(loop, coroutine, **options):
     return asyncio.Task(coroutine, loop=loop, **options)
 

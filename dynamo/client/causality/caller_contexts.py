@@ -59,6 +59,7 @@ class CallerContexts(ContextCache):
 
     __slots__ = (
         "__weakref__",
+        "_ancestors",
         "_archived_as",
         "_created",
         "_lineage",
@@ -66,7 +67,6 @@ class CallerContexts(ContextCache):
         "_seen",
         "_seen_max",
         "_shared_contexts",
-        "ancestors",
     )
 
     updates_shared = True
@@ -75,17 +75,21 @@ class CallerContexts(ContextCache):
         self,
         shared: SharedContexts,
         request: ContextCache | None = None,
-        ancestors: tuple[CallerContexts, ...] = (),
         created: int | None = None,
     ) -> None:
         self._shared_contexts, self._request = shared, request
-        self.ancestors, self._created = ancestors, created
-        self._caller = logical_time()
-        self._lineage = (self._caller, *[ancestor._caller for ancestor in ancestors])
+        self._caller, self._created = logical_time(), created
+        self._ancestors: tuple[CallerContexts, ...] = ()
+        self._lineage: tuple[int, ...] = (self._caller,)
         self._seen: dict[bytes, CachedContext] = {}
         self._seen_max = 2 * shared.limit
         self._archived_as: list[int] = []  # the caller numbers of reads that `_seen` has dropped
         self._own_puts = OrderedDict()  # of the callers that have used this one's read
+
+    def set_ancestors(self, ancestors: tuple[CallerContexts, ...]) -> None:
+        """Give a task its ancestors, nearest first, before its first call."""
+        self._ancestors = ancestors
+        self._lineage += tuple([ancestor._caller for ancestor in ancestors])
 
     def scope(self) -> int:
         """See `ContextCache.scope`."""
@@ -125,7 +129,7 @@ class CallerContexts(ContextCache):
     def _basis(self, key: bytes, known: SharedKeyState) -> Basis:
         """Find the nearest read. One that may have been evicted is never passed over."""
         archive, latest, child = self._shared_contexts.archive, known.latest, None
-        for lender in self, *self.ancestors:
+        for lender in self, *self._ancestors:
             seen = lender._own(key, known)
             if seen is not None and seen.source == BORROWED:
                 seen = None
@@ -271,7 +275,7 @@ class CallerContexts(ContextCache):
     def finish(self, heirs: dict[CallerContexts, bool]) -> None:
         """Pass this task's entries to other tasks. Each maps to whether it has awaited this one."""
         shared, entries = self._shared_contexts, self._seen.copy()
-        self.ancestors = ()  # otherwise a task that keeps restarting itself would form a chain
+        self._ancestors = ()  # otherwise a task that keeps restarting itself would form a chain
         with shared._lock:
             # An heir becomes the caller of the entries, and so of those that are the latest.
             shared.is_shared |= len(heirs) > 1 or shared.archive.in_use

@@ -24,6 +24,7 @@ from dynamo.client.causality.context_cache import logical_time
 
 ANCESTORS_MAX = 16
 POLLED_CHILDREN_MAX = 16
+GRAPH_TASKS_MAX = 1_000
 
 
 class Listener(Protocol):
@@ -64,16 +65,16 @@ class TaskRecord:
         self._task = ref(task, lambda _: _records.pop(number)._detach())
         self._listeners: list[ref[Listener]] = []
         self.children: dict[TaskRecord, None] = {}  # those that have listeners, until they finish
-        origin, awaiters = context.get(_origin), _awaiters(task)
+        origin = context.get(_origin)
         if origin is None or origin.loop is not loop:
             origin = Origin(loop, ())
         is_from_factory = origin.coroutine_id == id(task.get_coro())
-        if len(awaiters) == 1 and not is_from_factory:
+        if not is_from_factory and len(awaiters := _awaiters(task)) == 1:
             origin = next(iter(awaiters)).as_origin(loop)
         self.ancestors = origin.ancestors  # the parent first
         self.created = origin.created if is_from_factory else None
         is_one_call = _is_one_call(task)
-        self._heirs = dict.fromkeys(self.ancestors[:1], is_one_call) | awaiters
+        self._heirs = dict.fromkeys(self.ancestors[:1], is_one_call)
         _records[number] = self
         if is_one_call:  # it creates no task
             return
@@ -94,6 +95,7 @@ class TaskRecord:
             return
         if not self._listeners:
             task.add_done_callback(self._finish)
+            self._heirs |= _awaiters(task)  # their own callbacks remove them before `_finish` runs
             for heir in self._heirs:
                 heir.children[self] = None
         self._listeners = [other for other in self._listeners if other()] + [ref(listener)]
@@ -131,17 +133,33 @@ def record_of(task: Any) -> TaskRecord:
     return record
 
 
+class _NoFrames(int):
+    """The argument `limit=0` of `capture_call_graph`, which also bounds the size of the graph.
+
+    That function visits a task once for each path to it, which takes exponential time if tasks
+    share their dependencies. It compares its argument with zero on each visit.
+    """
+
+    visits = 0
+
+    def __ne__(self, other: object) -> bool:
+        self.visits += 1
+        if self.visits > GRAPH_TASKS_MAX:
+            raise RecursionError
+        return other != 0
+
+
 def _awaiters(task: Any) -> dict[TaskRecord, bool]:
     """Return the tasks that await a task, also through other futures, as its heirs."""
     asyncio, records = sys.modules["asyncio"], {}
     try:
-        graphs = list(asyncio.capture_call_graph(task, limit=0).awaited_by)
+        graphs = list(asyncio.capture_call_graph(task, limit=_NoFrames()).awaited_by)
         for graph in graphs:
             if isinstance(graph.future, asyncio.Task):
                 records[record_of(graph.future)] = True
             else:
                 graphs += graph.awaited_by
-    except RecursionError, TypeError:  # a cycle, or another implementation of tasks
+    except RecursionError, TypeError:  # a large graph, or another implementation of tasks
         pass
     return records
 

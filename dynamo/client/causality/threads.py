@@ -50,7 +50,11 @@ class ThreadsAndTasks:
     def _add(
         self, task: Any, record: TaskRecord | None
     ) -> tuple[ref[Any], CallerContexts, TaskRecord | None]:
-        contexts = self._of(record) if record else CallerContexts(self.shared, self._request)
+        if record is None:
+            contexts = CallerContexts(self.shared, self._request)
+        else:
+            contexts = self._of(record)
+            contexts.set_ancestors(tuple(map(self._of, record.ancestors)))
         number, tasks = id(task), self._tasks
         tasks[number] = ref(task, lambda _: tasks.pop(number, None)), contexts, record
         return tasks[number]
@@ -58,8 +62,7 @@ class ThreadsAndTasks:
     def _of(self, record: TaskRecord) -> CallerContexts:
         contexts = self._by_record.get(record)
         if contexts is None:
-            ancestors = tuple(map(self._of, record.ancestors))
-            contexts = CallerContexts(self.shared, self._request, ancestors, record.created)
+            contexts = CallerContexts(self.shared, self._request, record.created)
             self._by_record[record] = contexts
             record.notify_when_finished(self)
         return contexts
