@@ -80,9 +80,9 @@ class _Modification:
         if self._merge is merges.raise_ or any(map(merges.discards_siblings, functions)):
             return False
         try:
-            self._prepared = self._apply(conflict)
-            theirs = self._calls.decode_all(self._key, conflict.values)
             twice = self._change(deepcopy(self.value))
+            self._prepared = self._apply(conflict)  # last, because its result may be stored
+            theirs = self._calls.decode_all(self._key, conflict.values)
             return all(
                 keeps_both_changes(merge, self.value, theirs, self._prepared[0], maybe_applied)
                 and keeps_equal_changes(merge, self.value, twice)
