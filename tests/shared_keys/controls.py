@@ -1,5 +1,8 @@
 """Deliberately wrong actions. Each records a correct call but makes another, as a bug would."""
 
+from contextlib import suppress
+
+import dynamo
 from tests.shared_keys.history import Scope
 from tests.shared_keys.python_callers import PythonCaller
 
@@ -27,7 +30,8 @@ class CallerWithControls(PythonCaller):
 
     async def undo_delete(self, key: str) -> None:
         values = await self.get(key)
-        await self.delete(key)
+        with suppress(dynamo.ConflictError):  # another caller has written since the read
+            await self.delete(key)
         for value in values:
             await self.call(self.kv.put, key, value)
 
