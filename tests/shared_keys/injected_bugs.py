@@ -25,12 +25,18 @@ def last_merge_of_modify_is_newer_than_its_siblings(patch):
 
 
 def modify_forces_its_write_under_last_write_wins(patch):
-    get = fakestore.FakeStore._get
+    get, may_force, modes = fakestore.FakeStore._get, modifying._Modification.may_force, [None]
 
     def without_mode(*arguments):
-        return replace(get(*arguments), last_write_wins=None)
+        response = get(*arguments)
+        modes[0] = response.last_write_wins
+        return replace(response, last_write_wins=None)
+
+    def also_in_that_mode(*arguments):
+        return bool(modes[0]) or may_force(*arguments)
 
     patch.setattr(fakestore.FakeStore, "_get", without_mode)
+    patch.setattr(modifying._Modification, "may_force", also_in_that_mode)
 
 
 def unknown_outcome_excuses_equal_values(patch):
