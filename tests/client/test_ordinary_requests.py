@@ -179,7 +179,7 @@ class History:
         for _ in range(250):
             self.step()
         for key in map(self.calls.full_key, KEYS):
-            cached = [task.get(key, self.harness.now) for task in self.tasks]
+            cached = [task.get(key) for task in self.tasks]
             contexts = [seen and (seen.context, seen.is_read, seen.by_put) for seen in cached]
             self.log.append((contexts, self.shared.last_context(key)))
         return [*self.log, self.engine.metrics.snapshot(self.engine)]
