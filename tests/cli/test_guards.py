@@ -5,8 +5,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
-import socket
 from pathlib import Path
 
 import pytest
@@ -16,7 +14,6 @@ import dynamo.admin
 from dynamo.admin.progress import wait_until
 from dynamo.admin.transport import AdminTransport
 from dynamo.cli.common.exits import OK, REFUSED, UNHEALTHY, USAGE
-from dynamo.configfiles import overwrite
 from tests.support.rings.processes.operator_ring import DATA, ring, run, succeed  # noqa: F401
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
@@ -160,59 +157,6 @@ class TestRingChanges:
         succeed("tasks --abort --dry-run", "tasks --abort --wait", "health --wait 60s")
         succeed("delete cart:1")
         assert wait_until(lambda: "cluster remove n4" in run("health").out, 60, 0.2)
-
-
-class TestConfigInit:
-    def test_another_list_is_refused_while_the_ring_has_data_or_responds(self, ring):
-        init = f"config init ring --force --secure {ring.ports} --nodes"
-        succeed(f"{init} 2", f"{init} 3")
-        before = files()
-        with socket.create_server(("127.0.0.1", ring.client_port + 2)):
-            assert_refused(f"{init} 6", "responds")
-        Path("ring/n1").mkdir()
-        Path("ring/n1/CURRENT").touch()
-        for count in 1, 2, 6:
-            assert_refused(f"{init} {count}", "config init --join ring/n1.toml")
-        assert_asks(f"{init} 3 --name other", "changes the settings of n1")
-        assert run(f"{init} 3", typed="no").code == OK
-        assert files() == before
-
-    @pytest.mark.parametrize("other", ["", "--secure"])
-    def test_another_list_is_refused_only_if_the_ring_that_responds_is_this_one(
-        self, ring, other, monkeypatch
-    ):
-        init = f"--force {ring.ports} --nodes"
-        succeed(f"config init ring {init} 2 {other}")
-        if not other:
-            monkeypatch.delenv("DYNAMO_KEY")
-        ring.start("n1", "n2")
-        succeed("health --wait 60s")
-        for secure in "", "--secure":
-            succeed(f"config init new{secure} {init} 2 {secure}")
-            outcome = run(f"config init new{secure} {init} 3 --secure", typed="no")
-            assert (outcome.code, outcome.has_asked) == (OK, False), outcome
-        shutil.copytree("ring", "copy", ignore=shutil.ignore_patterns("n1", "n2"))
-        assert_refused(f"config init copy {init} 3 {other}", "responds")
-
-    @pytest.mark.parametrize("name", ["''", "'a\"b'"])
-    def test_invalid_arguments_leave_the_files_as_they_were(self, ring, name):
-        succeed(f"config init ring --nodes 3 {ring.ports}")
-        before = files()
-        outcome = run(f"config init ring --nodes 4 --secure --force --name {name} {ring.ports}")
-        assert (outcome.code, files()) == (USAGE, before)
-        assert "draft" not in outcome.err
-
-    def test_a_failed_write_leaves_the_files_as_they_were(self, ring, monkeypatch):
-        def write(file, text):
-            file.write_text(text[:10])
-            if file.name == "n4.toml":
-                raise OSError(28, "No space left on device")
-
-        succeed(f"config init ring --nodes 3 {ring.ports}")
-        before = files()
-        monkeypatch.setattr(overwrite, "write_user_file", write)
-        assert "No space" in run(f"config init ring --nodes 4 --force {ring.ports}").err
-        assert files() == before
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,10 @@
 """Discover a local ring when no URL was given and the default address does not respond.
 
 Configuration files in the working directory or its immediate subdirectories identify a ring by
-address and cluster secret. A ring found that way may be modified. Otherwise, the next ports that
-`dynamo config init` would assign are probed. A ring found by port alone may be unrelated, so only
-read-only commands use it, and they print its name. Only loopback addresses are contacted.
+address and cluster secret. A ring found that way may be modified, and a caller without an access
+key uses the admin key next to its files. Otherwise, the next ports that `dynamo config init` would
+assign are probed. A ring found by port alone may be unrelated, so only read-only commands use it,
+and they print its name. Only loopback addresses are contacted.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from dynamo.admin.suggest import shell_word
 from dynamo.client.errors import ConnectionFailed, DynamoError
 from dynamo.client.formatting import join_words, natural_order
 from dynamo.client.options import DEFAULT_PORT
@@ -29,7 +31,7 @@ PORT = DEFAULT_PORT
 DEFAULT = f"{HOST}:{PORT}"
 PORTS = range(PORT + 1, PORT + 10)
 FILES_MAX = 100
-PROBE_TIMEOUT_S = 0.5
+PROBE_TIMEOUT_S, HANDSHAKE_S = 0.5, 2.0
 # Commands allowed on a ring found by port alone. Other commands modify the ring or, like export,
 # produce a file that could be mistaken for another ring's.
 READ_ONLY_COMMANDS = (
@@ -63,9 +65,25 @@ class LocalRing(NamedTuple):
     node: str
     address: str
     url: str
+    key: str  # the access key file that it accepted
+
+    @property
+    def selection(self) -> str:
+        """The shell command that makes other commands use this ring."""
+        key = f" DYNAMO_KEY={shell_word(self.key)}" if self.key else ""
+        return f"export DYNAMO_URL={self.url}{key}"
 
     def __str__(self) -> str:
         return f"ring {self.cluster} ({join_words(self.nodes)})"
+
+
+class _NodeFile(NamedTuple):
+    """The configuration file of a node on loopback."""
+
+    path: Path
+    address: Address
+    tag: str  # of its ring
+    admin_key: str  # the file, if there is one that this user can read
 
 
 def is_free(port: int, host: str = HOST) -> bool:
@@ -79,6 +97,20 @@ def is_free(port: int, host: str = HOST) -> bool:
     return True
 
 
+def default_ring_key() -> str:
+    """Return the nearby admin key file of the ring at the default address, or "" if none."""
+    from dynamo.admin.transport import ACCEPTED
+
+    if not any(chain(Path().glob("*.key"), Path().glob("*/*.key"))):  # loading the files is slow
+        return ""
+    for file in _files():
+        if file.admin_key and file.address == (HOST, PORT):
+            outcomes = _transport(file.admin_key).handshakes({"": file.address}, HANDSHAKE_S)
+            if outcomes.get("") == ACCEPTED:
+                return file.admin_key
+    return ""
+
+
 def find(transport: AdminTransport, key: str, command: str) -> tuple[LocalRing, str] | None:
     """Return the ring for `command` and how it was found, or None if no ring responds.
 
@@ -88,8 +120,11 @@ def find(transport: AdminTransport, key: str, command: str) -> tuple[LocalRing, 
 
     files = _files()
     guesses = {f"{HOST}:{port}": Address(HOST, port) for port in PORTS}
-    near = _responding(transport, key, {at: place for at, (place, _, _) in files.items()} | guesses)
-    tags = {tag: file for _, tag, file in files.values()}
+    near = _responding(transport, key, {str(x.address): x.address for x in files} | guesses)
+    for admin_key in () if key else sorted({file.admin_key for file in files} - {""}):
+        places = {str(file.address): file.address for file in files if file.admin_key == admin_key}
+        near |= _responding(_transport(admin_key), admin_key, places)
+    tags = {file.tag: file.path for file in files}
     sure = [(ring, f"configured in {tags[tag]}") for tag, ring in near.items() if tag in tags]
     if len(sure) == 1:
         return sure[0]
@@ -103,24 +138,33 @@ def find(transport: AdminTransport, key: str, command: str) -> tuple[LocalRing, 
         f"ports, but cannot safely select {'it' if len(rings) == 1 else 'one of them'} "
         "automatically",
         {DEFAULT: "no process is listening"},
-        hint=f"To select a ring: {' or '.join(f'export DYNAMO_URL={ring.url}' for ring in rings)}",
+        hint=f"To select a ring: {' or '.join(ring.selection for ring in rings)}",
     )
 
 
-def _files() -> dict[str, tuple[Address, str, Path]]:
-    """Loopback addresses of nodes whose files are here, each with the tag of its ring."""
+def _files() -> list[_NodeFile]:
+    """Return the nearby files of nodes that listen on loopback."""
+    from dynamo.configfiles.admin_key import find_admin_key
     from dynamo.net.key_files import SecretFileError
     from dynamo.server.config import ConfigError, load
     from dynamo.server.security.initial_keys import is_loopback
 
-    configured: dict[str, tuple[Address, str, Path]] = {}
+    configured = []
     files = chain(*(sorted(Path().glob(pattern)) for pattern in ("*.toml", "*/*.toml")))
     for file in islice(files, FILES_MAX):
         with suppress(ConfigError, SecretFileError, OSError):
             settings = load(file, {}, make=False)
             if settings.cluster.secret and is_loopback(settings.client.host):
-                configured[str(settings.client)] = settings.client, settings.cluster.tag.hex(), file
+                tag, key = settings.cluster.tag.hex(), str(find_admin_key(settings) or "")
+                configured.append(_NodeFile(file, settings.client, tag, key))
     return configured
+
+
+def _transport(key: str) -> AdminTransport:
+    from dynamo.admin.transport import AdminTransport
+    from dynamo.client.drivers.sockets import read_key
+
+    return AdminTransport(read_key(key))
 
 
 def _responding(
@@ -136,18 +180,19 @@ def _responding(
     for at in asked:
         reply = replies.get(at)
         if isinstance(reply, m.RingIs) and (tag := _tag(at, key)):
-            rings.setdefault(tag, _local_ring(at, reply))
+            rings.setdefault(tag, _local_ring(at, reply, key))
     return rings
 
 
-def _local_ring(at: str, reply: m.RingIs) -> LocalRing:
+def _local_ring(at: str, reply: m.RingIs, key: str) -> LocalRing:
     members = {f"{host}:{port}": name for name, host, port in reply.members}
     names = {name: place for place, name in members.items()}
     seeds = [
         names[name] for name in sorted(names, key=natural_order) if names[name].startswith("127.")
     ]
     url = f"dynamo://{','.join(seeds or [at])}"
-    return LocalRing(reply.cluster, sorted(names, key=natural_order), members.get(at, at), at, url)
+    nodes = sorted(names, key=natural_order)
+    return LocalRing(reply.cluster, nodes, members.get(at, at), at, url, key)
 
 
 def _tag(at: str, key: str) -> str:

@@ -277,6 +277,8 @@ class _DiscoveringConnection(AdminConnection):
         from dynamo.cli.common import nearby
 
         if not silent and not nearby.is_free(nearby.PORT):
+            if self.key is None and not self.options().key:
+                self._use_key(nearby.default_ring_key())
             return False
         # A script does not read which ring was guessed, so it gets none.
         command = "" if self._shell.json else self._shell.command
@@ -285,12 +287,18 @@ class _DiscoveringConnection(AdminConnection):
             return False
         ring, why = discovered
         self.url = ring.url
+        self._use_key(ring.key)
         self._shell.notify(
             f"No response from {nearby.DEFAULT}. Using {ring}, {why}; {ring.node} responded at "
             f"{ring.address}.\n"
-            f"To select this ring: export DYNAMO_URL={ring.url}"
+            f"To select this ring: {ring.selection}"
         )
         return True
+
+    def _use_key(self, file: str) -> None:
+        if file != self.options().key:
+            self._transport = None
+        self.key = file
 
 
 def ring_directory(url: str | None) -> str:

@@ -120,11 +120,7 @@ def _check(shell: Shell, settings: Settings) -> None:
     if ring_directory(shell.url):  # one in DYNAMO_URL must not supply the access key
         shell.connection.url = url
     if settings.key is not None and not shell.connection.options().key:
-        raise Refused(
-            f"{settings.name} requires an access key to check whether stopping it is safe",
-            hint="Set DYNAMO_KEY to a key with the metrics role, or skip the check with --force",
-            code="needs_key",
-        )
+        shell.connection.key = _admin_key(settings)
     shell.connection.url = url
     try:
         survey = _with_unsupported(survey_any_release(shell.connection))
@@ -138,6 +134,18 @@ def _check(shell: Shell, settings: Settings) -> None:
         check_safe_to_stop(survey, settings.name)
         if warning := last_node_warning(survey, settings.name):
             shell.warn(warning)
+
+
+def _admin_key(settings: Settings) -> str:
+    from dynamo.configfiles.admin_key import find_admin_key
+
+    if (file := find_admin_key(settings)) is None:
+        raise Refused(
+            f"{settings.name} requires an access key to check whether stopping it is safe",
+            hint="Set DYNAMO_KEY to a key with the metrics role, or skip the check with --force",
+            code="needs_key",
+        )
+    return str(file)
 
 
 def _with_unsupported(survey: Survey) -> Survey:
