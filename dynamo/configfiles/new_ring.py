@@ -22,6 +22,7 @@ from dynamo.osutil.fsync import make_directory
 from dynamo.osutil.textfile import EncodingError, read_text
 from dynamo.server.config import Settings
 from dynamo.server.security.key_generation import new_ring_keys
+from dynamo.server.startup import permit
 
 COPIES = 3
 
@@ -48,7 +49,11 @@ def write_new_ring(
     ring = NewRing(
         name, COPIES, site or DEFAULT_SITE, {x["name"]: {"node": chosen} for x in members}
     )
-    return files, write_ring(connection, files, ring, force, secure)
+    is_new = not any(file.exists() for file in files)
+    settings = write_ring(connection, files, ring, force, secure)
+    if is_new:
+        permit.issue(files)
+    return files, settings
 
 
 def write_ring(

@@ -134,6 +134,7 @@ class Components:
         seeds: Sequence[str],
         keys: Mapping[str, AccessKeyRecord] | None,
         bootstrap: Sequence[str],
+        ring: tuple[int, ...] | None,
     ) -> None:
         old_formats.convert(context.store, context.name)
         self.syncs = context.add(SyncQueue(context))
@@ -149,7 +150,7 @@ class Components:
         self.hint_delivery = context.add(HintDelivery(context))
         self.scrub = context.add(Scrub(context))
         has_data = not self.replica.empty or not self.hints.empty
-        self.lineage = context.add(Lineage(context, has_data))
+        self.lineage = context.add(Lineage(context, has_data, ring))
         self.bootstrap = context.add(Bootstrap(context, bootstrap))
         self._build_coordinator(context, cluster)
         self._build_background(context, ident)

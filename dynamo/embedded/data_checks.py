@@ -9,6 +9,8 @@ from shlex import quote
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.osutil.file_owners import OwnershipError, check_may_write, chown_advice
+from dynamo.osutil.fsync import make_directory
+from dynamo.server.startup import permit
 from dynamo.storage.engines import ROCKSDB, conversion_commands, engine_of, is_rocksdb_installed
 
 DATA = "data"
@@ -66,8 +68,9 @@ def check_nodes(path: Path, names: Sequence[str]) -> None:
         )
 
 
-def delete_obsolete_seeds(path: Path, names: Sequence[str]) -> None:
-    """If no node has data, delete the files that would make them wait for an earlier ring."""
+def issue_permits(path: Path, names: Sequence[str]) -> None:
+    """If no node has data, let the nodes create the ring."""
     if not any(engine_of(path / name / DATA) for name in names):
         for name in names:
-            (path / f"{name}.seeds").unlink(missing_ok=True)
+            make_directory(path / name, 0o777)
+        permit.issue(path / name / "node.toml" for name in names)

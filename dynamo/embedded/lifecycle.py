@@ -304,7 +304,7 @@ class RingLifecycle:
             copies.make_independent(self.path, entries, *fixed)
         if self._key_file:
             access_keys.prepare(self.path, is_new=not (self.path / "ring.json").exists())
-        data_checks.delete_obsolete_seeds(self.path, [entry.name for entry in entries])
+        data_checks.issue_permits(self.path, [entry.name for entry in entries])
         copies.record_location(self.path)
         self._entries = {entry.name: entry for entry in entries}
         self._members = list(self._entries)

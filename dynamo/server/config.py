@@ -7,9 +7,9 @@
     [tuning]    any other field of `dynamo.core.base.config.Config`
     [[members]] name client peer key zone weight; each initial member, including this node
 
-A node either bootstraps a ring with the listed members, or joins a running ring through seed
-addresses. Both lists matter only until the store contains a ring. After that, only `dynamo cluster`
-changes the membership. With `founders`, nodes that find no ring through their seeds create one.
+A node finds its ring through the seeds or the listed members. The members or `founders` can also
+create a ring, but only at an operator's request (see `permit`). After that, only `dynamo cluster`
+changes the membership.
 
 The file is optional if the environment has seeds. Host names are not resolved here (`discovery`).
 
@@ -137,7 +137,7 @@ class ClusterSection(msgspec.Struct, forbid_unknown_fields=True):
     r: int = 0
     w: int = 0
     partitions: int = 1024
-    # The nodes that create the ring together if the seeds have none.
+    # The nodes that create the ring together after `dynamo node bootstrap`.
     founders: list[str] = []
     # Short for the founders NAME-0, NAME-1 and so on, where NAME is the cluster's name.
     bootstrap_expect: int = 0
@@ -200,25 +200,14 @@ class Settings:
     listen: str = ""
     drain_ms: int = 0
     engine: str = "auto"
-    # The configured initial members or founders, which `as_joining` keeps.
-    initial_names: tuple[str, ...] = ()
-    # Set if the node is one of them, and stores the ring on disk (see `site_seeds`).
-    seeds_files: tuple[Path, ...] = ()
     secret_file: Path = Path("cluster.secret")
     ring_secret: RingSecret = NO_SECRET  # the contents of that file
     launch: Launch = field(default_factory=Launch, compare=False)  # set in a node's own process
     cache_bytes: int = CACHE_BYTES
-    listed_members: tuple[Member, ...] = ()  # [[members]], which `as_joining` keeps
 
-    def as_joining(self, seeds: Sequence[str]) -> Settings:
-        """Return the settings of a node that joins through further seeds and creates no ring."""
-        return replace(
-            self,
-            members=[],
-            founders=(),
-            seeds=list(dict.fromkeys([*self.seeds, *seeds])),
-            ring_keys={} if self.members else self.ring_keys,
-        )
+    def with_seeds(self, seeds: Sequence[str]) -> Settings:
+        """Return these settings with further seeds."""
+        return replace(self, seeds=list(dict.fromkeys([*self.seeds, *seeds])))
 
     def bound(self, advertised: Address) -> Address:
         """The address to bind for the client or peer port."""
@@ -269,7 +258,6 @@ def load(
     identity, label, secret = _identity(cluster, base / cluster.secret_file, data_dir, may_make)
     if make and not identity.secret:
         raise _missing_secret(base / cluster.secret_file, bool(founders))
-    initial_names = founders or tuple(member.name for member in ring)
     return Settings(
         name=node.name,
         data_dir=data_dir,
@@ -297,9 +285,6 @@ def load(
         cache_bytes=node.cache_bytes,
         secret_file=base / cluster.secret_file,
         ring_secret=secret,
-        initial_names=initial_names,
-        listed_members=tuple(ring),
-        seeds_files=_seeds_files(node, initial_names, base / cluster.secret_file, data_dir),
     )
 
 
@@ -559,15 +544,6 @@ def _founders(cluster: ClusterSection, me: str) -> tuple[str, ...]:
     if min(cluster.n, count) < (needed := max(cluster.r, cluster.w)):
         raise ConfigError(f"r and w need at least {needed} founders, not {count}")
     return tuple(sorted(names))
-
-
-def _seeds_files(
-    node: NodeSection, initial_names: Sequence[str], secret_file: Path, data_dir: Path
-) -> tuple[Path, ...]:
-    """A ring in memory has none, because it must form again after a full restart."""
-    if node.name not in initial_names or node.durability == "memory":
-        return ()
-    return tuple({x.parent / f"{node.name}.seeds": None for x in (secret_file, data_dir)})
 
 
 def _is_ipv4(host: str) -> bool:

@@ -63,16 +63,20 @@ class Lifecycle:
             self._node.components.bootstrap.resolving = bool(self._settings.seeds) and not seeds
 
     def _report_if_alone(self, now_ms: int) -> None:
-        """Warn if no peer has responded, and suggest causes.
+        """Warn if the node has found no ring or no peer, and suggest causes.
 
         A peer with a different secret closes the connection without giving a reason.
         """
         cluster = self._node.cluster
         if self._alone_due_ms < 0:
             self._alone_due_ms = now_ms + ALONE_MS
-        if now_ms < self._alone_due_ms or cluster.confirmed or cluster.peers():
+        if now_ms < self._alone_due_ms or cluster.confirmed:
             return
         self._alone_due_ms = now_ms + ALONE_REPEAT_MS
+        if cluster.closed and not cluster.is_complete:
+            log.warning(cluster.closed[1])
+        if cluster.peers() or not self._settings.seeds:
+            return
         names = ", ".join(self._settings.seeds[:SEEDS_SHOWN])
         if seeds := self._discovery.seeds():
             log.warning(

@@ -19,6 +19,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.node_context import ProcessInfo
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
+from dynamo.core.cluster.lineage import stored_origin
 from dynamo.core.node import Node
 from dynamo.osutil import log_queue
 from dynamo.server.backups import download as backup_download
@@ -39,8 +40,8 @@ from dynamo.server.network.discovery import Discovery
 from dynamo.server.network.sockets import StartError
 from dynamo.server.security.keyring import RingSecret
 from dynamo.server.security.secret_rotation import SecretRotation
-from dynamo.server.startup import launch_detection, site_seeds
-from dynamo.server.startup.member_list import MemberListCheck
+from dynamo.server.startup import launch_detection, permit
+from dynamo.server.startup.bootstrap_request import BootstrapRequests
 from dynamo.server.startup.memory_check import MemoryCheck
 from dynamo.server.startup.start_check import StartCheck
 from dynamo.server.upkeep import Upkeep
@@ -75,7 +76,7 @@ class NodeParts:
         self._http = http
         self.store = store = memory or open_node_store(settings, resources)
         self._table = _cache_table(settings, resources)
-        self.node = node = make_node(settings, store, self._table)
+        self.node = node = make_node(settings, config_file, store, self._table)
         if memory is None:
             launch_detection.record(settings.data_dir, settings.launch)
         self.settings = settings = replace(settings, config=node.config)
@@ -129,9 +130,8 @@ class NodeParts:
             reclaimer=reclaimer,
             disk_monitor=disk_monitor,
             peers=rebuild.PeersRecorder(settings.data_dir, node.cluster),
-            seeds=site_seeds.SiteSeedsRecorder(settings, node),
             memory_check=MemoryCheck(settings, node),
-            member_list=MemberListCheck(settings, node),
+            bootstrap_requests=BootstrapRequests(settings, self._config_file, node),
             table=self._table,
             lifecycle=self.lifecycle,
         )
@@ -201,7 +201,10 @@ def _cache_table(settings: Settings, resources: ExitStack) -> CacheTable | None:
     return resources.enter_context(closing(CacheTable(Path(path), settings.client.port)))
 
 
-def make_node(settings: Settings, store: Store, table: CacheTable | None = None) -> Node:
+def make_node(
+    settings: Settings, config_file: Path, store: Store, table: CacheTable | None = None
+) -> Node:
+    """Return the core, which has created its ring if it had a permit."""
     if isinstance(store, DiskStore):
         store.allow_read_ahead()
     if table is not None:
@@ -212,30 +215,31 @@ def make_node(settings: Settings, store: Store, table: CacheTable | None = None)
         log.warning(mismatch)
     # Without initial access keys, a new ring would reject all nodes and clients.
     founders = settings.founders if settings.key is None or settings.ring_keys else ()
-    initial = settings.initial_names if founders == settings.founders else ()
+    may_create, ring = permit.read(settings, config_file)
+    if settings.durability != "memory" and stored_origin(store).ring is not None:
+        may_create = False
     process = ProcessInfo(
         auth_mode=settings.auth_mode,
         build=build_fingerprint(),
         launch=settings.launch.encode() if settings.launch.manager else "",
-        configured={
-            "sole_founder": initial == (settings.name,),
-            "ignored_settings": fixed_settings.ignored(settings.config, config),
-        },
+        configured={"ignored_settings": fixed_settings.ignored(settings.config, config)},
     )
     node = Node(
         config,
         settings.me,
-        settings.members,
+        settings.members if may_create else (),
         settings.cluster,
         store,
         rng,
         monotonic_ms(),
         settings.seeds,
-        settings.ring_keys,
+        settings.ring_keys if may_create or not settings.members else None,
         founders,
+        ring=ring,
         cold_start=int(os.environ.pop(COLD_START_VARIABLE, 0)),  # valid for the first run only
         process=process,
     )
+    permit.consume(settings, config_file)
     if founders != settings.founders and not node.cluster.confirmed:
         log.warning(
             "this node can join a ring but not create one, because node.key_file is not the "

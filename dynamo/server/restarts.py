@@ -19,7 +19,7 @@ from dynamo.server.network import ports
 from dynamo.server.network.discovery import Discovery
 from dynamo.server.network.sockets import StartError
 from dynamo.server.signals import stop_requested
-from dynamo.server.startup import site_seeds
+from dynamo.server.startup.seeds_files import read_seeds
 from dynamo.storage import MemoryStore, Store, StoreCorrupt, StoreDamaged
 
 log = logging.getLogger("dynamo.server")
@@ -43,13 +43,11 @@ RunNode = Callable[[Discovery, str, Store | None, Attempt], int | None]
 
 def serve_and_rebuild(settings: Settings, serve: Callable[[Settings, Attempt], int]) -> int:
     """Call `serve`, and again after corruption that requires a new store (see `rebuild`)."""
-    restarts = 0
+    restarts, settings = 0, settings.with_seeds(read_seeds(settings))
     while True:
         attempt = Attempt()
         try:
-            return serve(
-                rebuild.effective_settings(site_seeds.effective_settings(settings)), attempt
-            )
+            return serve(rebuild.effective_settings(settings), attempt)
         except StoreDamaged as error:
             rebuild.begin(settings.data_dir, error)
         except StoreCorrupt as error:

@@ -12,8 +12,7 @@ from dynamo.server.disk.reclaim import Reclaimer
 from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server
 from dynamo.server.security.secret_rotation import SecretRotation
-from dynamo.server.startup import site_seeds
-from dynamo.server.startup.member_list import MemberListCheck
+from dynamo.server.startup.bootstrap_request import BootstrapRequests
 from dynamo.server.startup.memory_check import MemoryCheck
 from dynamo.server.startup.start_check import StartCheck
 from dynamo.storage import Store
@@ -32,8 +31,7 @@ class Upkeep:
     server: Server
     start_check: StartCheck
     memory_check: MemoryCheck
-    member_list: MemberListCheck
-    seeds: site_seeds.SiteSeedsRecorder
+    bootstrap_requests: BootstrapRequests
     rotation: SecretRotation
     reclaimer: Reclaimer
     disk_monitor: DiskMonitor
@@ -48,11 +46,10 @@ class Upkeep:
             self._check_files_ms = now_ms + CHECK_FILES_MS
             self.store.check_files()
             self.start_check.poll()
+            self.bootstrap_requests.poll()
             self.memory_check.poll(now_ms)
             if isinstance(self.store, DiskStore):
                 self.server.connection_limit.tables = self.store.table_descriptors()
-        self.seeds.poll()
-        self.member_list.poll()
         self.rotation.poll(now_ms)
         self.reclaimer.poll(now_ms)
         self.disk_monitor.poll(now_ms)

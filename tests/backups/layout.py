@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from dynamo.server.startup import permit
 from tests.backups.ring import TIMEOUT_MS
 
 # Short timers, so that hints, transfers and purges fit between two requests of a command.
@@ -44,6 +45,7 @@ class Layout(NamedTuple):
         members = "".join(f"[[members]]\n{self._entry(name)}" for name in names)
         for name in names:
             (folder / f"{name}.toml").write_text(self._head(name) + members)
+        permit.issue(folder / f"{name}.toml" for name in names)
 
     def write_joiner(self, folder: Path, name: str, members: Iterable[str]) -> None:
         seeds = ", ".join(self.address(member, is_peer=True) for member in members)

@@ -21,8 +21,7 @@ from dynamo.server.backups.download import BackupDownload
 from dynamo.server.backups.writing import BackupRunner
 from dynamo.server.config import load
 from dynamo.server.disk import rebuild
-from dynamo.server.startup import site_seeds
-from dynamo.server.startup.member_list import MemberListCheck
+from dynamo.server.startup.bootstrap_request import BootstrapRequests
 from dynamo.storage import StoreDamaged, StoreError, StoreFailed, disk_store
 from dynamo.storage.engines import SQLITE
 
@@ -56,17 +55,16 @@ class Machine:
     def _open(self) -> None:
         disk_store._stopped.pop(os.path.realpath(self.settings.data_dir), None)  # a new process
         self._resources = ExitStack()
-        settings = rebuild.effective_settings(site_seeds.effective_settings(load(self.file, {})))
+        settings = rebuild.effective_settings(load(self.file, {}))
         self._store = parts.open_node_store(settings, self._resources)
-        node = parts.make_node(settings, self._store)
+        node = parts.make_node(settings, self.file, self._store)
         self.settings = settings = replace(settings, config=node.config)
         self._runner = BackupRunner(
             partial(parts.begin_backup, self._store, settings, self.file, node)
         )
         self._download = BackupDownload(settings, self._runner, node.cluster.turn, self._store)
         self._peers = rebuild.PeersRecorder(settings.data_dir, node.cluster)
-        self._seeds = site_seeds.SiteSeedsRecorder(settings, node)
-        self._member_list = MemberListCheck(settings, node)
+        self._bootstrap_requests = BootstrapRequests(settings, self.file, node)
         self.node, self.inbox = node, []
 
     def _on_store_error(self, error: StoreError) -> None:
@@ -106,8 +104,7 @@ class Machine:
             self.start()
             return []
         self._download.expire(now_ms)
-        self._seeds.poll()
-        self._member_list.poll()
+        self._bootstrap_requests.poll()
         if self._store.engine == SQLITE:
             self._peers.poll(now_ms)
         while self._runner.responses:

@@ -35,8 +35,9 @@ class SecureThreads:
         self.primary = self.nodes[0].table.owners(0)[0]
 
     def _start(self, name, resources):
-        settings = load(self.directory / f"{name}.toml", {"DYNAMO_CLUSTER_PARTITIONS": "1"})
-        node = make_node(settings, MemoryStore())
+        file = self.directory / f"{name}.toml"
+        settings = load(file, {"DYNAMO_CLUSTER_PARTITIONS": "1"})
+        node = make_node(settings, file, MemoryStore())
         server = Server(settings, node)
         resources.callback(server.close)
         server.open()

@@ -20,7 +20,6 @@ from typing import NamedTuple
 from dynamo.admin import suggest
 from dynamo.admin.health.deployment_checks import (
     bootstrap,
-    edited_members,
     ignored_settings,
     shared_hosts,
     start_files,
@@ -488,7 +487,7 @@ _REPAIR, _HINTS = attrgetter("repair"), attrgetter("hints")
 _GROUPS, _TRANSFERS = attrgetter("groups"), attrgetter("transfers")
 
 CHECKS = (
-    Check("bootstrap", "no second ring exists, and no node would create one alone", bootstrap),
+    Check("bootstrap", "no second ring exists", bootstrap),
     Check("keys", "enough nodes are up for reads and writes", availability),
     Check("nodes", "all nodes are up and connected", nodes),
     Check("links", "every pair of live nodes can communicate", links),
@@ -500,7 +499,6 @@ CHECKS = (
     Check("versions", "all nodes run the same version", versions, _STATUS),
     Check("settings", "client-visible settings match on all nodes", settings, _STATUS),
     Check("config", "the configured replication factor is in effect", ignored_settings, _STATUS),
-    Check("members", "no [[members]] list was edited", edited_members, _STATUS),
     Check("files", "no change to a node's files would stop its next start", start_files, _STATUS),
     Check("clocks", "node clocks are in sync", clocks, _STATUS),
     Check("copies", "there are enough nodes and zones for the replicas", replication),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import Topology
@@ -12,51 +12,14 @@ from dynamo.client.formatting import join_words, natural_order, plural
 from dynamo.core.base import reports
 from dynamo.core.cluster.hosts import find_shared_hosts
 
-SEEDS_SHOWN = 3
 FROM_OTHER_RING = "from another ring with the same name and secret"
 TWO_RINGS_DOCS = "`dynamo docs containers#two-rings-with-one-secret`"
 
 
 def bootstrap(inputs: CheckInput) -> Iterator[Finding]:
-    """Report a second ring, and configurations that could create one."""
-    replies = inputs.survey.replies
+    """Report a second ring, and rings that are still merging."""
     yield from _other_rings(inputs.survey)
     yield from _merging(inputs.survey)
-    exposed = tuple(name for name, reply in replies.items() if reply.get("site_seeds_needed"))
-    if exposed:
-        seeds = ", ".join(f'"{peer}"' for peer in replies[exposed[0]]["site_seeds_needed"])
-        yield Finding(
-            f"the configuration of {join_words(exposed)} can create a ring, but the ring has "
-            + ("another site" if inputs.survey.ring.is_multi_site else "grown"),
-            "on these nodes, remove [[members]], founders and bootstrap_expect, add "
-            f"[{seeds}] to seeds in [cluster], keep any zone in [node], and restart them one at "
-            f"a time. {_rewrite_advice(exposed)}",
-            "if they lose their disks while the others are unreachable, they may start an empty "
-            "ring and report existing keys as missing",
-            nodes=exposed,
-        )
-    for name in [x for x, reply in replies.items() if reply.get("sole_founder") and not exposed]:
-        others = [
-            member["peer"]
-            for other, member in inputs.membership.members.items()
-            if other != name and member["status"] == "in"
-        ]
-        if others:
-            seeds = ", ".join(f'"{peer}"' for peer in others[:SEEDS_SHOWN])
-            yield Finding(
-                f"{name} is configured as the only initial member, but the ring has grown",
-                f"in the configuration of {name}, replace [[members]] or the founders with "
-                f"seeds = [{seeds}] in [cluster], and restart it. Also add these seeds to nodes "
-                f"that list only {name}. {_rewrite_advice([name])}",
-                f"if {name} loses its disk, it may start as an empty ring and report existing keys "
-                "as missing",
-                nodes=(name,),
-            )
-
-
-def _rewrite_advice(names: Iterable[str]) -> str:
-    command = suggest.command("config init", join="FILE", members=",".join(names))
-    return f"To write such files from the FILE of another node, run {command}"
 
 
 def _other_rings(survey: Survey) -> Iterator[Finding]:
@@ -126,26 +89,6 @@ def ignored_settings(inputs: CheckInput) -> Iterator[Finding]:
             f"use {suggest.command('cluster replicas')}",
             "the configured value is ignored, and a node that loses its disk cannot rejoin with it",
             DEGRADED,
-            nodes=tuple(names),
-        )
-
-
-def edited_members(inputs: CheckInput) -> Iterator[Finding]:
-    """Report nodes whose [[members]] list was edited after the ring was created."""
-    nodes: dict[str, list[str]] = {}
-    for node, reply in inputs.survey.replies.items():
-        if edits := reply.get("edited_members"):
-            nodes.setdefault(", and ".join(edits), []).append(node)
-    for text, names in nodes.items():
-        yield Finding(
-            f"[[members]] was edited on {join_words(names)}: it {text}",
-            "undo the edit, or replace the list with seeds, and restart these nodes one at a time. "
-            f"{_rewrite_advice(names)}. To add a node, write its file with "
-            f"{suggest.command('config init', join='FILE', hosts='HOST')}, start it, and run "
-            f"{suggest.command('cluster join', 'NAME')} and {suggest.command('cluster commit')}. "
-            "For weights and zones, see `dynamo docs change-the-ring#zones-and-weights`",
-            "if a node starts with an empty disk and this list, members and replicas can change "
-            "without a commit, and keys can read as missing",
             nodes=tuple(names),
         )
 

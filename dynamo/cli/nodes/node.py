@@ -1,4 +1,4 @@
-"""`dynamo node`: start, drain, compact and stop a node."""
+"""`dynamo node`: start, drain, compact and stop a node, and create a ring through it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CONFIG = click.option(
     """
 )
 def node() -> None:
-    """Start, drain, compact or stop a node."""
+    """Start, drain, compact or stop a node, or create a ring."""
 
 
 @command(
@@ -90,6 +90,28 @@ def start(
     from dynamo.server.main import start as run
 
     return run(config, exit_with_stdin, join, insecure, open_metrics, partial(node_advice, START))
+
+
+@command(
+    examples="""
+    dynamo node bootstrap -c n1.toml
+    kubectl exec dynamo-0 -- dynamo node bootstrap
+    """,
+    common_help=NO_RING | {"timeout": "How long to wait for the ring. Default: 2m."},
+)
+@CONFIG
+def bootstrap(shell: Shell, config: Path) -> int:
+    """Create a new, empty ring through one running node.
+
+    Run it once, on the machine or in the container of one initial member or founder. The other
+    nodes then join. Refuses if the node has or finds a ring. The first start after `dynamo config
+    init` does not need it.
+
+    Never run it automatically. If the nodes' disks are not mounted, it creates a second ring.
+    """
+    from dynamo.cli.nodes.bootstrapping import bootstrap as run
+
+    return run(shell, config)
 
 
 @command(
@@ -161,5 +183,5 @@ def compact(shell: Shell, names: tuple[str, ...]) -> int:
     return run(shell, names)
 
 
-for verb in (start, drain, compact, stop):
+for verb in (start, bootstrap, drain, compact, stop):
     node.add_command(verb)

@@ -24,6 +24,7 @@ Invariants
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from dynamo.core.base import groups, reports
@@ -137,8 +138,12 @@ class Rights:
 class Access:
     """An index of access keys by public key, kept in step with the cluster state."""
 
-    def __init__(self, cluster: ClusterState) -> None:
+    def __init__(
+        self, cluster: ClusterState, initial_keys: Mapping[str, AccessKeyRecord] | None = None
+    ) -> None:
+        """`initial_keys` let operators examine an empty node, until its state has keys."""
         self._cluster = cluster
+        self._initial_keys = initial_keys or {}
         self._seen = -1
         self._holders: dict[str, Rights] = {}
 
@@ -147,7 +152,8 @@ class Access:
         if self._seen != self._cluster.keys_version:
             self._seen = self._cluster.keys_version
             self._holders = {}
-            for name, key in sorted(self._cluster.keys.items(), reverse=True):
+            keys = self._cluster.keys or self._initial_keys
+            for name, key in sorted(keys.items(), reverse=True):
                 rights = Rights(name, key)
                 self._holders.update(dict.fromkeys(key.publics, rights))
         return self._holders.get(public)
@@ -162,7 +168,7 @@ class Access:
 
     def speaks_for(self, public: str, sender: str) -> bool:
         """Return whether the holder of a key may send messages as the node `sender` (A1)."""
-        holder = self.holder(public)
+        holder = self.holder(public) if self._cluster.keys else None
         if holder is None:
             return not self._cluster.confirmed
         return (holder.name == sender or holder.shared) and holder.is_node

@@ -1,14 +1,17 @@
-"""Creates a ring from nodes that all have the same settings: seeds, and the names of the founders.
+"""Creates a ring in a running node, at an operator's request.
 
-Every node starts as a joiner and looks for a ring through its seeds. Until it has one, a founder
-also polls the other founders:
+Every node starts as a joiner and looks for a ring through its seeds. Any frame from a node that has
+a ring makes the receiver join that ring (see `lineage`). A request takes effect only after `ROUNDS`
+gossip rounds without one, so that the members of an existing ring can respond first.
+
+An initial member then creates the ring alone, with a random id. Founders have only each other's
+names, so the one with the request polls the others:
 
     a -> b, c    ASK_FOUNDER   a random number for this round
     b, c -> a    FOUNDER_IS    that number, the sender's disk id, founder list and ring settings
 
-Any frame from a node that has a ring makes the receiver join that ring (see `lineage`). If all
-founders respond without one for `ROUNDS` consecutive rounds, the node creates the ring, whose id is
-the list of their disk ids. The delay lets other members of an existing ring respond first.
+If all founders respond in `ROUNDS` consecutive rounds, the node creates the ring, whose id is the
+list of their disk ids.
 
 There is no leader. Several founders may create the ring concurrently, because they compute the same
 ownership table (R1), and their ring ids overlap (G6).
@@ -17,25 +20,12 @@ Operators may edit the list of founders later, so only the stored state decides 
 over (G10). A node that has the ring's state also ignores polls, because a founder of an earlier
 release would create a second table from its edited list.
 
-If founders or initial members lose both their disks and their recorded seeds (G9), and reach no
-later member, they create the ring again. What happens when the two meet depends on the ring id.
-
-A ring of founders has a new id, so the two stay separate (G6). It looks exactly like a ring that
-was reset on purpose, so `dynamo health` reports it and an operator decides. The later members are
-noticed because they gossip with the seeds at which they reach no peer.
-
-Rings that were created from [[members]] all have the same id, so the two merge:
-
-  - The original's boot numbers are higher, so each of the nodes learns that it has lost a disk,
-    and syncs again (see `rollback`). Its collection marks are higher too (see `marks`).
-  - The tables merge as after any network partition, and rows are handed over to their replicas.
-
 Invariants
   G8  At most one ring exists unless every founder has lost its disk. Each ring id has a disk id of
       each founder, so a founder that has only ever had one disk is in all of them. This does not
       depend on timing.
-  G9  A founder or initial member that has recorded `later_member_seeds` outside its store creates
-      no ring. They can all lose their disks together, while later members still have the data.
+  G9  Only a request or a permit creates a ring, whatever disks are lost. A ring in memory is the
+      exception (see `permit`).
   G10 A founder that has the ring's state creates no table, whatever its list of founders.
 
 A node count would not be safe, because six nodes that expect three can form two rings. Nor would a
@@ -44,50 +34,32 @@ majority of the founders: two that lost their disks could form a ring without th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.lineage import Lineage, new_disk_id
+from dynamo.core.cluster.ring import Member
 
 KEY = b"disk id"  # in RING
 ROUNDS = 4  # gossip rounds
 FOUNDERS_MAX = 9  # each adds 9 bytes to every frame between nodes
-SITE_SEEDS_MAX = 8  # per site
 
 
-def later_member_seeds(cluster: ClusterState, initial_names: Collection[str]) -> list[str] | None:
-    """Return the peer addresses of members that keep the ring if the initial ones lose it (G9).
+class NewRing(NamedTuple):
+    """An operator's request for a ring. Founders ignore its fields."""
 
-    Returns None if this state shows no change of the ring. It may come from an old disk, or from
-    nodes that have created the ring again, so it must not replace a recorded list.
-    """
-    joined = cluster.joined_names  # operators may have added them to the configured list
-    later = [x for x in cluster.table.names if x not in initial_names or x in joined]
-    seeds = _seeds_of(cluster, [name for name in later if name != cluster.name])
-    return seeds if seeds or cluster.tasks else None
-
-
-def other_site_seeds(cluster: ClusterState) -> list[str]:
-    """Return the peer addresses of members that keep the ring if its first site is lost."""
-    sites = cluster.sites
-    return _seeds_of(cluster, [x for x in cluster.table.names if sites.of(x) != sites.first])
-
-
-def _seeds_of(cluster: ClusterState, names: Sequence[str]) -> list[str]:
-    members = cluster.table.members
-    return [
-        f"{members[name].host}:{members[name].peer_port}"
-        for site_names in cluster.sites.split(names).values()
-        for name in site_names[:SITE_SEEDS_MAX]
-    ]
+    members: Sequence[Member] = ()
+    keys: Mapping[str, AccessKeyRecord] = {}
 
 
 class Bootstrap:
-    """Polls the founders, and creates the ring if none of them has one."""
+    """Creates the ring if `request` is set, and no other node has a ring."""
 
     def __init__(self, context: NodeContext, founders: Sequence[str]) -> None:
         self._rng = context.rng
@@ -97,7 +69,8 @@ class Bootstrap:
         self._founders = sorted(founders)
         self._settings = fixed_settings.shared(context.config)
         self._round_ms = context.config.gossip_ms
-        self._due_ms = 0 if founders else None
+        self._due_ms: int | None = None if self._cluster.confirmed else 0
+        self._rounds = 0
         self._round = -1
         self._unanimous = 0  # consecutive rounds
         self._disks: dict[str, int] = {}  # the responses in this round
@@ -105,6 +78,9 @@ class Bootstrap:
         stored = context.store.get(RING, KEY) if context.name in founders else None
         self._disk = int.from_bytes(stored or b"", "big")
         self.resolving = False  # set while no seed name resolves, so a ring could not be found
+        self.request: NewRing | None = None
+        self.awaited = ""  # what the node reports while it has neither a ring nor a request
+        self.is_creator = False  # the ring was created in this run, and from this disk
 
     def on_ask(self, sender: str, message: m.AskFounder, sent_at_ms: int) -> None:
         if self._has_ring_state():
@@ -134,21 +110,33 @@ class Bootstrap:
         if self._due_ms is None or now_ms < self._due_ms:
             return
         cluster = self._cluster
+        ring = self._lineage.origin.ring
         if self._is_done():
             self._due_ms = None
-            cluster.wait_for("")
+            if ring and self._disk in ring:
+                cluster.set_complete(True)
+            cluster.wait_for("" if cluster.is_complete else self.awaited)
             return
         self._due_ms = now_ms + self._round_ms
-        if cluster.name not in self._founders:
-            cluster.wait_for(f"the ring of {', '.join(self._founders)}")
-            return
+        self._rounds += 1
+        if ring is None and self.request is None:
+            self._unanimous, self._disks = 0, {}
+            cluster.wait_for(self.awaited)
+        elif cluster.name in self._founders:
+            self._poll_founders()
+        elif self.request is not None and self.request.members and self._rounds > ROUNDS:
+            self._lineage.adopt((new_disk_id(cluster.turn.wall_ms, self._rng),))
+            self._create_ring(self.request)
+
+    def _poll_founders(self) -> None:
+        cluster = self._cluster
         if self._contradicts_ring():
             cluster.wait_for("the state of its ring, or for the original list of founders")
             return
         self._unanimous = self._unanimous + 1 if self._agreed() and not self.resolving else 0
         cluster.wait_for(self._awaited())
         if self._unanimous >= ROUNDS:
-            self._create_ring()
+            self._create_from_founders()
             return
         self._round = self._rng.getrandbits(62)
         self._disks, self._differing = {cluster.name: self._disk_id()}, {}
@@ -206,10 +194,13 @@ class Bootstrap:
             return f"an existing ring, or for {', '.join(missing)} to bootstrap a new one"
         return "an existing ring to respond before it bootstraps a new one"
 
-    def _create_ring(self) -> None:
-        cluster = self._cluster
+    def _create_from_founders(self) -> None:
         if self._lineage.origin.ring is None:
             self._lineage.adopt(tuple(self._disks[name] for name in sorted(self._disks)))
-        members = [cluster.member(name) for name in sorted(self._disks)]
-        cluster.bootstrap([member._replace(weight=1) for member in members if member is not None])
-        cluster.events.append(("bootstrapped", *self._founders))
+        members = map(self._cluster.member, sorted(self._disks))
+        self._create_ring(NewRing([x._replace(weight=1) for x in members if x is not None]))
+
+    def _create_ring(self, ring: NewRing) -> None:
+        self.is_creator = True
+        self._cluster.bootstrap(ring.members, ring.keys)
+        self._cluster.events.append(("bootstrapped", *(member.name for member in ring.members)))

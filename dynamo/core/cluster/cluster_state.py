@@ -18,7 +18,7 @@ Invariants
   G4  Only the node itself writes its record. It refutes a different record with an equal or higher
       counter by raising its own.
   G5  A store does not serve until it has received the cluster state from another node, because the
-      initial ownership table may be outdated. (A replaced disk looks like a new one.)
+      initial ownership table may be outdated. That node must have the whole state itself.
 
 Sources: Das et al., SWIM, 2002 (incarnations); Dynamo §4.8.
 """
@@ -91,6 +91,7 @@ from dynamo.core.quorum.sites import SiteMap
 # One or two conflicting claims can be old records from before this node lost its disk. Repeated
 # claims come from another process, started from a copy of this node's configuration file.
 DUPLICATE_CLAIMS = 4
+CONFIRMED_KEY, JOINING_KEY = b"confirmed", b"joining"  # in RING
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Any]).decode
@@ -170,7 +171,9 @@ class ClusterState:
         self._aborted_joiners: frozenset[str] = frozenset()
         self._members_stale = False  # such a node gained or lost a partition
         self.member_names: frozenset[str] = frozenset()  # the members of the ring
-        self.confirmed = context.store.get(RING, b"confirmed") is not None
+        self.confirmed = context.store.get(RING, CONFIRMED_KEY) is not None
+        # Whether this node has created the ring or is confirmed. If not, it may lack any item.
+        self.is_complete = self.confirmed or context.store.get(RING, JOINING_KEY) is None
         # Departed names under which a node with an empty disk is running -> when it was last heard.
         self.applicants: dict[str, int] = {}
         self._awaited = ""
@@ -185,14 +188,11 @@ class ClusterState:
             for name, key in sorted((keys or {}).items()):
                 self._set(f"k/{name}", key)
         # Bootstrap only if the store has no ring state at all. Partial state means a ring exists.
-        if (
-            initial_members
-            and not self.desired_statuses
-            and self._unknown_partitions == self._config.partitions
-        ):
-            self._bootstrap(initial_members)
-        elif initial_members and self.confirmed:
-            self._pin_first_replicas(initial_members)
+        if not self.desired_statuses and self._unknown_partitions == self._config.partitions:
+            if initial_members:
+                self._bootstrap(initial_members)
+            else:
+                self.set_complete(False)
         self._write_own_record()
         self._update_members()
 
@@ -218,31 +218,25 @@ class ClusterState:
         first = OwnershipTable(initial_members, self._config.n, self._config.partitions)
         for partition, ownership in enumerate(first.ownerships):
             self._set(f"r/{partition}", ownership)
+        self.set_complete(True)
         self.changed_keys.clear()  # every initial member computes the same items
         if [member.name for member in initial_members] == [self.name]:
             self._confirm()  # there is no other node to hear from
 
-    def _pin_first_replicas(self, initial_members: Sequence[Member]) -> None:
-        """Reissue in phase DONE the first records for which an edited list gives other replicas.
-
-        Nodes that lose their disks compute the first table from that list. Its records could win by
-        tie-breaker, which would change replicas without moving data. Reissuing needs no vote (see
-        `_restore_legacy_order`).
-        """
-        first = OwnershipTable(initial_members, self._config.n, self._config.partitions)
-        for partition, computed in enumerate(first.ownerships):
-            held = self.table.ownerships[partition]
-            if first_replicas_differ(held, computed):
-                self._set(f"r/{partition}", held._replace(phase=DONE))
-
-    def bootstrap(self, initial_members: Sequence[Member]) -> None:
+    def bootstrap(
+        self, initial_members: Sequence[Member], keys: Mapping[str, AccessKeyRecord]
+    ) -> None:
         """Merge the initial state of a ring into a running node (see `bootstrap`)."""
         first = OwnershipTable(initial_members, self._config.n, self._config.partitions)
-        self.merge_all(
-            [(f"w/{x.name}", DesiredStatus(1, IN, x.weight, 0)) for x in initial_members]
-        )
+        items: dict[str, Item] = {f"k/{name}": key for name, key in sorted(keys.items())}
+        for name, host, client_port, peer_port, zone, weight in initial_members:
+            if name not in self.records:
+                items["n/" + name] = NodeRecord(0, host, client_port, peer_port, zone)
+            items["w/" + name] = DesiredStatus(1, IN, weight, 0)
+        self.merge_all(items.items())
         for partition, ownership in enumerate(first.ownerships):
             self.adopt(partition, ownership)
+        self.set_complete(True)
         if len(initial_members) == 1:
             self.confirm()
 
@@ -279,12 +273,21 @@ class ClusterState:
             self._confirm()
             self.closed = self._closed_reason()
 
+    def set_complete(self, is_complete: bool) -> None:
+        """Record whether this node's state may confirm another node (G5)."""
+        if is_complete and not self.is_complete:
+            self.store.delete(RING, JOINING_KEY)
+        elif self.is_complete and not is_complete:
+            self.store.put(RING, JOINING_KEY, b"")
+        self.is_complete = is_complete
+
     def _confirm(self) -> None:
         self.confirmed = True
         # Makes `moves` check all partitions again. A node that lost its disk learns of its
         # partitions before it is confirmed, and may be the only node that can drive them.
         self.membership_version += 1
-        self.store.put(RING, b"confirmed", b"")
+        self.store.put(RING, CONFIRMED_KEY, b"")
+        self.set_complete(True)
         fixed_settings.store(self.store, self._config)
 
     def use_sites(self) -> None:
@@ -530,7 +533,7 @@ class ClusterState:
     def _restore_legacy_order(self, partition: int, received: Ownership) -> bool:
         """Resolve two orders of the first table, and return whether that was necessary.
 
-        An initial member that starts with an empty disk computes the first table again, and
+        An initial member in memory computes the first table again at every start, and
         a ring from before 0.4.0 has another order. Merging the two by tie-breaker would change
         primaries without changing the ring version, so clients would disagree indefinitely.
         Instead, the older order is reissued in phase DONE, which supersedes both. This needs no
@@ -588,8 +591,8 @@ class ClusterState:
     def prefer_first_replicas(self, items: Iterable[Sequence[Any]]) -> None:
         """On a node that is not confirmed, take a peer's first records where the replicas differ.
 
-        Its own come from a list of initial members that may have been edited since the ring was
-        created. Confirmed nodes merge by tie-breaker, so all nodes still reach the same table.
+        Its own come from a list of initial members, which a node in memory reads at every
+        start, and which may have been edited. Confirmed nodes merge by tie-breaker.
         """
         for key, item in items:
             if str(key).startswith("r/"):

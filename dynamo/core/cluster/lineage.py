@@ -4,8 +4,9 @@ The cluster tag covers only the name and secret, which two rings can share (see 
 name can also pass from a departed member to a new one. A frame between nodes therefore starts with
 an ORIGIN message:
 
-    ring        the disk ids of the founders; empty for a ring created from [[members]]; None until
-                the sender has heard from a ring
+    ring        the disk ids of the founders, or one number for a ring created from [[members]];
+                None until the sender has heard from a ring. It is empty for a restored copy, and
+                if initial members had no permit, as in memory or up to release 0.10.0
     generation  how often the sender's name had been reused when its disk became a member; FRESH if
                 the disk has never been one
     sites       whether the ring uses sites, which a node must know before it counts any replicas
@@ -24,6 +25,8 @@ Invariants
 from __future__ import annotations
 
 import random
+from collections.abc import Iterable
+from hashlib import blake2b
 from typing import NamedTuple
 
 import msgspec
@@ -32,7 +35,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
-from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.base.store import Store
+from dynamo.core.cluster.cluster_state import CONFIRMED_KEY, ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.ring import same_ring
 
@@ -63,6 +67,19 @@ def new_disk_id(wall_ms: int, rng: random.Random) -> int:
     return seconds << DISK_RANDOM_BITS | rng.getrandbits(DISK_RANDOM_BITS)
 
 
+def derive_ring_id(permit: int, names: Iterable[str]) -> tuple[int]:
+    """Return the id of the ring that these initial members create. `permit` is like a disk id."""
+    digest = blake2b(_encode(sorted(names)), digest_size=8).digest()
+    return (permit ^ int.from_bytes(digest) % (1 << DISK_RANDOM_BITS),)
+
+
+def stored_origin(store: Store) -> m.Origin:
+    """Return the origin of a disk."""
+    if stored := store.get(RING, KEY):
+        return _decode(stored)
+    return m.Origin(None, FRESH) if store.get(RING, CONFIRMED_KEY) is None else PLAIN
+
+
 def _is_newer(ring: tuple[int, ...], other: tuple[int, ...]) -> bool:
     """Return whether all founders of `ring` are known to have newer disks than those of `other`."""
     return min(ring, default=0) > max((UNDATED_DISK_MAX, *other))
@@ -71,20 +88,20 @@ def _is_newer(ring: tuple[int, ...], other: tuple[int, ...]) -> bool:
 class Lineage:
     """This disk's origin. The transport passes each peer frame through `stamp` or `admit`."""
 
-    def __init__(self, context: NodeContext, has_data: bool) -> None:
+    def __init__(
+        self, context: NodeContext, has_data: bool, ring: tuple[int, ...] | None = None
+    ) -> None:
+        """`ring` is the id to use unless the store has one."""
         self._cluster = context.component(ClusterState)
         self._gossip = context.component(Gossip)
         self._foreign: dict[str, _ForeignNode] = {}  # by name
         self._unknown: dict[str, int] = {}  # member that this node does not know -> when last heard
         self._header: list[Message] = []
         self._superseded = False
-        if stored := context.store.get(RING, KEY):
-            origin = _decode(stored)
-        else:
-            origin = PLAIN if self._cluster.confirmed else m.Origin(None, FRESH)
-        ring, generation = origin.ring, origin.generation
-        if ring is None and self._cluster.desired_statuses:
-            ring = ()
+        origin = stored_origin(context.store)
+        if origin.ring is not None:
+            ring = origin.ring
+        generation = origin.generation
         if generation == FRESH and has_data:
             generation = self._cluster.generation(context.name)
         self.origin = origin
@@ -102,8 +119,10 @@ class Lineage:
         self._cluster.turn.sync = True
 
     def follow(self) -> None:
-        """Fix the generation when this node becomes a member; stop serving if it is superseded."""
+        """Fix the origin when this node becomes a member; stop serving if it is superseded."""
         cluster, name = self._cluster, self._cluster.name
+        if self.origin.ring is None and cluster.confirmed:
+            self.adopt(())
         if self.origin.generation == FRESH:
             if cluster.confirmed and name in cluster.desired_statuses and cluster.is_member(name):
                 self._save(self.origin.ring, cluster.generation(name))

@@ -26,7 +26,7 @@ from dynamo.core.cluster.items import (
     NodeRecord,
     ReplicationFactor,
 )
-from dynamo.core.cluster.ring import DONE, Member, OwnershipTable, first_replicas_differ
+from dynamo.core.cluster.ring import Member
 
 DROPPED = "nwlkst"  # kinds of items
 # META rows about the nodes of the original ring.
@@ -58,7 +58,6 @@ def detach(
     changes: dict[bytes, bytes | None] = {
         key: None for key in rows if key[1:2] == b"/" and chr(key[0]) in DROPPED
     }
-    changes |= _pinned_ownerships(rows, OwnershipTable(members, n, partitions))
     dropped = lineage.KEY, fixed_settings.KEY, fixed_settings.FIRST_SITE_KEY
     changes |= {key: None for key in dropped if key in rows}
     sites: dict[str, str] = {}
@@ -79,19 +78,6 @@ def detach(
         site = "" if sites.get(name, first_site) == first_site else sites[name]
         changes[f"w/{name}".encode()] = _encode(DesiredStatus(1, IN, weight, 0, site).fields)
     return changes
-
-
-def _pinned_ownerships(rows: Mapping[bytes, bytes], first: OwnershipTable) -> dict[bytes, bytes]:
-    """Reissue in phase DONE the initial records for which the new files give other replicas.
-
-    That happens if the zones differ. A node with an empty disk computes `first`, and its records
-    could otherwise supersede these, which would change a partition's replicas without moving data.
-    """
-    return {
-        f"r/{partition}".encode(): _encode(ownership._replace(phase=DONE))
-        for partition, ownership in _items(rows, "r").items()
-        if first_replicas_differ(ownership, first.ownerships[int(partition)])
-    }
 
 
 def weights(rows: Mapping[bytes, bytes]) -> dict[str, int]:

@@ -4,8 +4,7 @@ The database is quarantined, and the node starts with an empty one, as after a d
 That is safe only if its data has other replicas. A corrupt database cannot say so, which is why the
 node keeps that fact and the addresses of its peers in a separate file.
 
-During a rebuild, the node joins through those peers and ignores its initial members and founders.
-It would otherwise create a new, empty ring if it was the only founder, or if all stores were lost.
+During a rebuild, the node also uses those peers as seeds, because the configured ones may be gone.
 
 The new store reports all rows as lost, so that the node checks whether they come back.
 """
@@ -102,8 +101,8 @@ def begin(data_dir: Path, error: StoreDamaged) -> None:
 
 
 def effective_settings(settings: Settings) -> Settings:
-    """Return the settings with which to run: those of a joining node during a rebuild."""
+    """Return the settings with which to run, which have further seeds during a rebuild."""
     peers = _read(settings.data_dir)
     if not peers.rebuilding or settings.durability == "memory":
         return settings
-    return settings.as_joining(peers.addresses)
+    return settings.with_seeds(peers.addresses)

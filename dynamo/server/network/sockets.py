@@ -83,7 +83,9 @@ class NodeSockets:
         if settings.key is None:
             return None
         secrets = settings.cluster.secrets
-        guard = Guard(self._context, settings.key, secrets, cluster, self._stats)
+        guard = Guard(
+            self._context, settings.key, secrets, cluster, self._stats, settings.ring_keys
+        )
         guard.protect(self.pull, PEER)
         guard.protect(self.router, CLIENT)
         return guard

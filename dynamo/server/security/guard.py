@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 import zmq
@@ -30,6 +30,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.messages import DENIED
 from dynamo.core.cluster.access import Access, Rights, key_report
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.net.key_files import ClientKey, KeyPair
 from dynamo.server.monitoring.logs import AUDIT, RateLimitedLog
 from dynamo.server.security.handshake_monitor import PEER_RETRY_MS, HandshakeMonitor
@@ -61,11 +62,12 @@ class Guard:
         secrets: Sequence[bytes],
         cluster: ClusterState,
         stats: Counter[str],
+        initial_keys: Mapping[str, AccessKeyRecord] | None = None,
     ) -> None:
         """Create the guard before binding any port."""
         self._key_pair = own
         self.use_secrets(secrets)
-        self._access = Access(cluster)
+        self._access = Access(cluster, initial_keys)
         self.handshake_monitor = HandshakeMonitor(cluster)  # rejections of this node's key by peers
         self.client_keys: set[str] = set()  # the public keys with which clients have connected
         self._stats = stats

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from dynamo.client import merge
 from dynamo.client.calls import deleting
 from dynamo.client.merge import newest
 from dynamo.core.base import messages as m
-from dynamo.core.cluster import bootstrap
 from dynamo.core.coordinator.put_options import PutOptions
 from dynamo.core.coordinator.writes import Writes
+from dynamo.core.node import Node
 from dynamo.sim.bugs.available import isolated
 from dynamo.sim.bugs.deletes import removed_node_believed
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.sites import CONTENDED_SITES, FIRST_SITE_REBUILT, READ_INVARIANTS, SITE_RETURNS
+from dynamo.sim.cluster.global_view import GlobalView
 
 bug = BugRegistry("swarm")
 
@@ -55,4 +58,10 @@ def removed_site_believed(patcher: Patcher) -> None:
 @bug("G9", *READ_INVARIANTS, trigger=FIRST_SITE_REBUILT)
 def first_site_founds_again(patcher: Patcher) -> None:
     """A first site that has lost all its disks creates an empty ring while it is cut off."""
-    patcher.set(bootstrap, "later_member_seeds", lambda cluster, initial_names: [])
+    start = GlobalView.node
+
+    def start_with_permit(self: GlobalView, *args: Any) -> Node:
+        self.issue_permits()
+        return start(self, *args)
+
+    patcher.set(GlobalView, "node", start_with_permit)

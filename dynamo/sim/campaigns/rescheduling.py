@@ -6,8 +6,8 @@ are production code, and frames pass through `Lineage` as they do in the server.
 
 `run` checks that there is only one ring (G8), that it forms once faults end, and that an edited
 list of founders does not change it (G10). `run_two_rings` lets all founders of a grown ring lose
-their disks, and checks that the two rings stay separate (G6) and that the new one reports the
-original.
+their disks. It checks that they create a ring only on request (G9), that the two rings stay
+separate (G6), and that the new one reports the original.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from typing import Any
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
+from dynamo.core.cluster.bootstrap import NewRing
 from dynamo.core.cluster.lineage import FOREIGN_MS
 from dynamo.core.cluster.ring import Member, same_ring
 from dynamo.core.node import Node
@@ -72,6 +73,10 @@ class PodScheduler:
         for own, other in self._hosts.items():
             self.nodes[other.name].components.gossip.set_seeds([x for x in self._hosts if x != own])
         return node
+
+    def bootstrap(self, pod: str = "") -> None:
+        """Run `dynamo node bootstrap` in a pod, by default the first founder's."""
+        self.nodes[pod or self.founders[0]].components.bootstrap.request = NewRing()
 
     def kill(self, pod: str) -> None:
         """Crash a pod if it is running, and free its address."""
@@ -208,6 +213,7 @@ def run(seed: int) -> list[str]:
         world.start(pod)
         world.run(rng.randrange(1_000))
     for _ in range(rng.randrange(2, 9)):
+        world.bootstrap(rng.choice(world.founders))
         known = len(world.rings)  # the next fault may strike just as a ring is created
         world.run(rng.choice((200, 2_000, 9_000)), partial(_has_more_rings, world, known))
         world.run(rng.randrange(200))
@@ -215,6 +221,7 @@ def run(seed: int) -> list[str]:
     world.run(rng.randrange(9_000))
     world.heal()
     world.network.conditions = CALM
+    world.bootstrap(rng.choice(world.founders))
     settled = world.run(SETTLE_LIMIT_MS, world.is_settled)
     violations = list(world.violations)
     for one, other in combinations(world.rings, 2):
@@ -251,6 +258,7 @@ def run_two_rings(seed: int) -> list[str]:
     world = PodScheduler(seed, founders, NetworkConditions(jitter_ms=60))
     for pod in pods:
         world.start(pod)
+    world.bootstrap()
     world.run(SETTLE_LIMIT_MS, world.is_settled)
     if not all(world.commit(founders[0], "join", pod) for pod in later):
         return ["liveness: the ring did not grow"]
@@ -261,6 +269,9 @@ def run_two_rings(seed: int) -> list[str]:
     world.run(500)
     for pod in founders:
         world.start(pod)
+    if world.run(8_000, partial(_has_more_rings, world, len(world.rings))):
+        return ["G9: empty founders created a ring without a request"]
+    world.bootstrap()
     world.run(8_000)
     for pod in rng.sample(pods, rng.randrange(len(pods) + 1)):
         world.start(pod)  # perhaps at an address that the other ring had

@@ -14,7 +14,7 @@ import msgspec
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import RING
-from dynamo.core.cluster import bootstrap, ring
+from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_identity import ClusterIdentity
 from dynamo.core.cluster.items import (
     DISCARD,
@@ -31,6 +31,7 @@ from dynamo.core.cluster.items import (
 from dynamo.core.node import Node
 
 CLUSTER = ClusterIdentity("sim", b"a secret of the simulated ring.")
+RING_ID = (1 << 62,)
 
 ADMIN_NAME = "people"
 
@@ -70,9 +71,14 @@ class GlobalView:
         self.first = [ownership.current for ownership in self.table.ownerships]
         self.wishes: dict[str, DesiredStatus] = {}
         self.lost_partitions: set[int] = set()  # all their replicas were removed at some time
-        # What each node keeps outside its disk, as in `server.site_seeds`.
-        self.recorded_seeds: dict[str, list[str]] = {}
+        self.permits = set(names)  # the hosts that may create the ring, as in `server.permit`
+        # Initial members need no permit, as in memory and in a ring of release 0.10.0.
+        self.is_recreatable = False
         self.n_min = self.n_max = config.n  # the replication factors that the run may request
+
+    def issue_permits(self) -> None:
+        """Let each initial member create the ring at its next start."""
+        self.permits = {founder.name for founder in self.founders}
 
     def enlist(self, name: str) -> None:
         """Give a host its addresses."""
@@ -110,29 +116,27 @@ class GlobalView:
         me = self.copies.get(name)
         if me is None:
             me = next(member for member in self.members if member.name == name)
-        name = me.name
-        founds = any(name == founder.name for founder in self.founders)
-        if self.recorded_seeds.get(name) and disk.peek(RING, b"confirmed") is None:
-            founds = False
-        return Node(
+        is_initial = any(me.name == founder.name for founder in self.founders)
+        has_permit = name in self.permits and not self.is_recreatable
+        creates = has_permit or (is_initial and self.is_recreatable)
+        keys = initial_keys([founder.name for founder in self.founders])
+        node = Node(
             self._config,
             me,
-            self.founders if founds else (),
+            self.founders if creates else (),
             CLUSTER,
             disk,
             rng,
             clock_ms,
-            () if founds else [at[1:] for at in self.seeds],
-            initial_keys([founder.name for founder in self.founders]),
+            () if creates else [at[1:] for at in self.seeds],
+            keys if creates else None,
+            ring=RING_ID if has_permit else None,
         )
+        self.permits.discard(name)
+        return node
 
     def learn(self, node: Node) -> bool:
         """Merge a node's cluster state, and return whether it contained anything new."""
-        initial_names = [founder.name for founder in self.founders]
-        if node.name in initial_names and node.cluster.confirmed:
-            seeds = bootstrap.later_member_seeds(node.cluster, initial_names)
-            if seeds is not None:
-                self.recorded_seeds[node.name] = seeds
         if self.status(node.name) == REMOVED:
             return False  # the members ignore its state
         changed = False

@@ -484,7 +484,7 @@ class SimulatedCluster:
         self.world.wipe(name)
         disks = [self.world.hosts[other].disk for other in self.nodes]
         if all(disk.peek(RING, b"confirmed") is None for disk in disks):
-            self.world.census.recorded_seeds.clear()  # as an operator does to reset a ring
+            self.world.census.issue_permits()  # as an operator does to reset a ring
 
     def _check(self, name: str) -> None:
         if name not in self.world.hosts:
