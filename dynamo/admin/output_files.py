@@ -24,6 +24,7 @@ HEAD_BYTES = 1 << 16
 _KINDS = {
     "a private key": re.compile(r"^-----BEGIN [A-Z ]*PRIVATE KEY-----", re.MULTILINE),
     "a file of gateway tokens": re.compile(r"^ *[\w.~+/=-]{32,}[ \t]+(-|.*\.key)$", re.MULTILINE),
+    "a gateway's token": re.compile(r"\Adynamo_[0-9a-f]{64}$"),
     CONFIGURATION: re.compile(
         r"^[ \t]*(\[ *node *\]|\[\[ *members *\]\]|node\.name *=|DYNAMO_NODE_NAME=)", re.MULTILINE
     ),

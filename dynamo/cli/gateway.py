@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -95,7 +96,7 @@ FILE = _File(exists=True, dir_okay=False, path_type=Path)
     "tokens_file",
     type=FILE,
     help="Require bearer tokens, or Redis passwords. Each line of the file has a token and its "
-    "access key file.",
+    "access key file. Default: one generated token for the gateway's access key, if it has one.",
 )
 @click.option(
     "--allow-host",
@@ -144,8 +145,8 @@ def gateway(
     """Serve the ring over HTTP, for programs in any language.
 
     The routes are described at /openapi.json. Health checks can use /livez and /readyz. With
-    --redis-port, Redis clients can store web sessions and caches: see `dynamo docs redis`. Requires
-    dynamo-ring[web].
+    --redis-port, Redis clients can store web sessions and caches: see `dynamo docs redis`. If the
+    ring uses authentication, clients must send a token. Requires dynamo-ring[web].
     """
     web.require("dynamo gateway")
     from dynamo.gateway.access import read_tokens
@@ -166,10 +167,6 @@ def gateway(
         raise click.UsageError(
             "--redis-db, --redis-allow-nx and --redis-refuse-nx require --redis-port"
         )
-    if redis_port is not None and tokens is None and shell.connection.options().key:
-        raise click.UsageError(
-            "the ring uses authentication, so Redis clients need a password: add --tokens FILE"
-        )
     if open_metrics and not metrics:
         raise click.UsageError("--open-metrics requires --metrics")
     buckets = _redis_buckets(redis_db)
@@ -185,8 +182,11 @@ def gateway(
         if metrics:
             urls["metrics_url"] = sockets.enter_context(_metrics(metrics, open_metrics, counters))
         url = shell.connection.resolved_url()
+        token_file = None
+        if tokens is None and (key := shell.connection.options().key):
+            tokens, token_file = _generated_token(key)
         _check_ring(shell, tokens)
-        _announce(shell, urls, workers, is_exposed=not tls and not is_loopback(host))
+        _announce(shell, urls, workers, token_file, is_exposed=not tls and not is_loopback(host))
         settings = GatewaySettings(
             url, shell.timeout, tokens, hosts, tls, shell.always_available, keep_alive, redis
         )
@@ -194,12 +194,41 @@ def gateway(
         run_workers(serves or [settings.run] * workers, listener, [redis.listener] if redis else [])
 
 
-def _announce(shell: Shell, urls: dict[str, str], workers: int, is_exposed: bool) -> None:
+def _generated_token(key: str) -> tuple[Tokens, Path]:
+    """Return the token that grants the use of an access key file, and the token's file."""
+    from dynamo.client.drivers.sockets import key_path, read_key
+    from dynamo.gateway.access import digest_of
+    from dynamo.gateway.token_file import load_token, token_path
+
+    read_key(key)  # an unusable key gets no token
+    key_file = Path(key_path(key))
+    path = token_path(key_file)
+    return {digest_of(load_token(path, key_file).encode()): str(key_file)}, path
+
+
+def _token_usage(urls: dict[str, str], token_file: Path) -> str:
+    """Return commands that send the token. Other users can see arguments, so it is in none."""
+    lines = [
+        "Clients must send this gateway's token, as a bearer token or as the Redis password:",
+        f"  TOKEN=$(cat {shlex.quote(str(token_file))})",
+        f'  echo "Authorization: Bearer $TOKEN" | curl -H @- {urls["url"]}/v1/buckets',
+    ]
+    if "redis_url" in urls:
+        lines.append(f"  REDISCLI_AUTH=$TOKEN redis-cli -u {urls['redis_url']} ping")
+    return "\n".join(lines)
+
+
+def _announce(
+    shell: Shell, urls: dict[str, str], workers: int, token_file: Path | None, is_exposed: bool
+) -> None:
     if is_exposed:
         shell.warn("tokens and data are not encrypted. Use --tls-cert or a TLS proxy.")
+    if token_file and not shell.json:
+        print(_token_usage(urls, token_file), file=sys.stderr)  # `notify` would wrap the commands
     shell.notify(f"The API is described at {urls['url']}/openapi.json. Press Ctrl-C to stop.")
     if shell.json:
-        shell.emit({**urls, "workers": workers})
+        generated = {"token_file": str(token_file)} if token_file else {}
+        shell.emit({**urls, "workers": workers, **generated})
     else:
         shell.print("\n".join(urls.values()))
         sys.stdout.flush()
@@ -290,12 +319,12 @@ def _check_ring(shell: Shell, tokens: Tokens | None) -> None:
     """Warn about an unreachable ring or a rejected key. The gateway may start before its nodes."""
     from dynamo.client.errors import AccessDenied, ConnectionFailed, OperationError
 
-    for key in [None] if tokens is None else sorted({*tokens.values()}):
+    for key in [""] if tokens is None else sorted({*tokens.values()}):
         try:
             with shell.connection.client(key=key) as client:
                 client.ping()
         except AccessDenied as error:
-            shell.warn(f"{key or 'the access key'}: {error}")
+            shell.warn(f"{key}: {error}" if key else str(error))
         except (ConnectionFailed, OperationError) as error:
             shell.warn(f"{error}. Requests fail with status 503 until the ring responds.")
             return

@@ -8,6 +8,7 @@
     call         one request's bucket, key, parameters and body
     parameters, fields, conditions, values, schemas    the formats of queries, headers and bodies
     access       bearer tokens and their clients
+    token_file   the token that is generated without --tokens
     metrics      the Prometheus metrics of both protocols
     errors, limits
     redis        the listener for Redis clients

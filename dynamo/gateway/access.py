@@ -22,11 +22,16 @@ from dynamo.web.responses import HttpError
 
 TOKEN_CHARS_MIN = 32
 NO_KEY = "-"
-_TOKEN = re.compile(rf"[\w.~+/=-]{{{TOKEN_CHARS_MIN},}}", re.ASCII)
+TOKEN = re.compile(rf"[\w.~+/=-]{{{TOKEN_CHARS_MIN},}}", re.ASCII)
 
 Tokens = Mapping[bytes, str]  # the SHA-256 of a token -> its access key file, or "" for none
-# Creates a client with this access key file. None selects the key of the URL or of DYNAMO_KEY.
-Connect = Callable[[str | None], AsyncClient]
+# Creates a client with this access key file, or with "" one without a key, whatever the URL says.
+Connect = Callable[[str], AsyncClient]
+
+
+def digest_of(token: bytes) -> bytes:
+    """Return the form in which `Tokens` holds a token."""
+    return sha256(token).digest()
 
 
 def read_tokens(path: Path) -> Tokens:
@@ -41,13 +46,13 @@ def read_tokens(path: Path) -> Tokens:
         if not line or line.startswith("#"):
             continue
         token, *rest = line.split(None, 1)
-        if not rest or not _TOKEN.fullmatch(token):
+        if not rest or not TOKEN.fullmatch(token):
             raise ConfigurationError(
                 f"{path}, line {number}: expected a token of at least {TOKEN_CHARS_MIN} "
                 f"characters, then an access key file or {NO_KEY}",
                 hint="Generate a token with `openssl rand -hex 32`",
             )
-        digest = sha256(token.encode()).digest()
+        digest = digest_of(token.encode())
         if digest in tokens:
             raise ConfigurationError(f"{path}, line {number}: this token is listed twice")
         key = "" if rest[0] == NO_KEY else str(path.absolute().parent / Path(rest[0]).expanduser())
@@ -59,11 +64,11 @@ def read_tokens(path: Path) -> Tokens:
 
 
 class Clients:
-    """One worker's ring clients. Without `tokens`, all requests share one."""
+    """One worker's ring clients. Without `tokens`, all requests share one that has no key."""
 
     def __init__(self, connect: Connect, tokens: Tokens | None) -> None:
         self._tokens = tokens
-        keys: set[str | None] = {None} if tokens is None else {*tokens.values()}
+        keys = {""} if tokens is None else {*tokens.values()}
         self._clients = {key: _undecoded(connect(key)) for key in keys}
 
     @property
@@ -73,9 +78,9 @@ class Clients:
     def find(self, token: bytes) -> AsyncClient | None:
         """Return the client for a token, or None if it is invalid."""
         if self._tokens is None:
-            return self._clients[None]
+            return self._clients[""]
         # Digests are compared, so the time that the lookup takes reveals nothing about a token.
-        key = self._tokens.get(sha256(token).digest())
+        key = self._tokens.get(digest_of(token))
         return None if key is None else self._clients[key]
 
     def authenticate(self, token: bytes) -> AsyncClient:

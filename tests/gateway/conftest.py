@@ -1,5 +1,7 @@
 """One ring and one gateway for all tests of this package. Each test has its own bucket.
 
+The ring has no authentication, so its gateways need no token.
+
 A thorough run repeats each test that uses `url` through nginx, with the shipped configuration.
 """
 
@@ -16,7 +18,7 @@ _numbers = count()
 
 @pytest.fixture(scope="package")
 def ring():
-    with dynamo.local(nodes=3, durability="memory") as started:
+    with dynamo.local(nodes=3, durability="memory", auth=False) as started:
         yield started
 
 

@@ -18,7 +18,7 @@ HEADER = "Dynamo-Degraded"
 
 @pytest.fixture(scope="module")
 def lone():
-    with dynamo.local(nodes=3, partitions=4) as ring:
+    with dynamo.local(nodes=3, partitions=4, auth=False) as ring:
         with ring.client(timeout=10, w="all") as kv:
             kv["cart"] = ["tea"]
             kv.put("expiring", 1, ttl=3600)

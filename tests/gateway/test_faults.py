@@ -126,7 +126,7 @@ def run_through_faults(ring, callers):
 
 def test_no_acknowledged_write_is_lost_through_a_kill_and_a_partition(tmp_path, monkeypatch):
     stored_puts.install(tmp_path, monkeypatch)
-    with dynamo.local(nodes=5) as ring, ExitStack() as stack:
+    with dynamo.local(nodes=5, auth=False) as ring, ExitStack() as stack:
         # One gateway is on each side of the partition, and the second also loses its only node.
         seeds = [urlsplit(ring.url_of(node)).netloc for node in ("n1", "n3")]
         urls = [*(f"dynamo://{seed}?via={seed}" for seed in seeds), ring.url]

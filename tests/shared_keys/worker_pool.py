@@ -92,7 +92,9 @@ def _worker(name: str, address: str) -> Iterator[subprocess.Popen]:
 @contextmanager
 def worker_pool() -> Iterator[WorkerPool]:
     with ExitStack() as stack:
-        ring = stack.enter_context(dynamo.local(nodes=3, partitions=8, durability="interval"))
+        ring = stack.enter_context(
+            dynamo.local(nodes=3, partitions=8, durability="interval", auth=False)
+        )
         with ring.client(timeout=10) as kv:
             kv.bucket(f"redis{DATABASES['newest']}").set_properties(conflicts="newest")
             kv.wait_converged(60)

@@ -38,7 +38,7 @@ def port_of(url):
         ("--redis-port 0 --redis-allow-nx --redis-refuse-nx", "cannot be combined"),
         ("--redis-db 0=a", "require --redis-port"),
         ("--redis-port 0 --host 0.0.0.0", "add --tokens"),
-        ("--redis-port 0 --url dynamo://127.0.0.1:1?key=app.key", "need a password"),
+        ("--redis-port 0 --url dynamo://127.0.0.1:1?key=app.key", "app.key"),
         ("--redis-port 0 --redis-db sessions", "N=BUCKET"),
         ("--redis-port 0 --redis-db 16=a", "N=BUCKET"),
         ("--redis-port 0 --redis-db 0=redis1", "of its own"),

@@ -24,7 +24,10 @@ def running(gateway: Gateway) -> Iterator[str]:
 
 
 def gateway_for(url: str, tokens: Any = None, **options: Any) -> Gateway:
-    return Gateway(lambda key: dynamo.connect_async(url, key=key, timeout=10, **options), tokens)
+    """Unlike the command, this uses the URL's access key for requests that have none."""
+    return Gateway(
+        lambda key: dynamo.connect_async(url, key=key or None, timeout=10, **options), tokens
+    )
 
 
 def key_path(key: str | bytes) -> str:

@@ -30,8 +30,10 @@ def redis_listener(
     """`ring` is a URL or a fake client. `options` are those of the ring's clients."""
     options = {"timeout": 10} | options
 
-    def connect(key: str | None) -> Any:
-        return dynamo.connect_async(ring, key=key, **options) if isinstance(ring, str) else ring
+    def connect(key: str) -> Any:
+        if not isinstance(ring, str):
+            return ring
+        return dynamo.connect_async(ring, key=key or None, **options)  # None is the URL's key
 
     with listen(LOOPBACK, 0) as listener:
         settings = RedisSettings(listener, buckets or {}, allows_nx)

@@ -37,11 +37,11 @@ def _succeeds(*command: str) -> bool:
 
 
 def example(language: str, port: int) -> str:
-    """Return the Redis page's only example in a language, with another port."""
+    """Return the Redis page's only example in a language, with another port and no token."""
     page = (DOCS / "developing/redis.md").read_text("utf-8")
     (text,) = (block.text for block in blocks(page) if block.language == language)
     assert ":6379" in text
-    return text.replace(":6379", f":{port}")
+    return text.replace(":6379", f":{port}").replace("?auth=${DYNAMO_TOKEN}", "")
 
 
 def _copy_with(settings: str, name: str, directory: Path) -> Path:

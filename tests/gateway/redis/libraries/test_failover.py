@@ -128,7 +128,7 @@ def kill_each_node(ring, load: Load) -> None:
 
 @pytest.fixture
 def durable_ring():
-    with dynamo.local(nodes=3, durability="fsync") as started:
+    with dynamo.local(nodes=3, durability="fsync", auth=False) as started:
         yield started
 
 

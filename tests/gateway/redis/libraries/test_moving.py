@@ -63,7 +63,7 @@ def logged_in(port, user):
 def test_users_stay_logged_in_and_logouts_stay_in_effect(name, language, tmp_path):
     http_port, new_port = free_ports(2)
     with (
-        dynamo.local(nodes=3, durability="memory", partitions=8) as ring,
+        dynamo.local(nodes=3, durability="memory", partitions=8, auth=False) as ring,
         terminal(f"{ring.url}?timeout=10s", tmp_path) as run,
     ):
         with redis_server() as old_port, RedisClient(old_port) as redis:
