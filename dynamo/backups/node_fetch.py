@@ -26,6 +26,7 @@ from dynamo.backups.reuse import EarlierTables
 from dynamo.backups.table_checks import TableChecks
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
+from dynamo.osutil.file_owners import PRIVATE, private_opener
 from dynamo.osutil.fsync import sync, write_synced
 from dynamo.server.backups.checksums import is_table
 from dynamo.server.backups.download import READ_BYTES_MAX
@@ -157,7 +158,7 @@ class NodeFetch:
                 return True
             if status.st_nlink > 1 or not stat.S_ISREG(status.st_mode) or status.st_size >= size:
                 path.unlink()
-        with open(path, "ab", opener=lambda file, flags: os.open(file, flags, 0o600)) as file:
+        with open(path, "ab", opener=private_opener) as file:
             while (offset := file.tell()) < size:
                 self._partial_bytes = offset
                 if not (data := read(offset)):
@@ -211,5 +212,5 @@ class NodeFetch:
             raise DamagedBackup(f"the backup failed verification: {problems}. {DAMAGED}")
         note["rows_checked"] = not check.unchecked
         note["table_hashes"] = context.checksums.hashes_of(note["files"].values())
-        write_synced(self._draft / MANIFEST, json.dumps(note, indent=1) + "\n")
+        write_synced(self._draft / MANIFEST, json.dumps(note, indent=1) + "\n", PRIVATE)
         return check.unchecked

@@ -19,6 +19,7 @@ from pathlib import Path
 from shlex import quote
 
 from dynamo.core.base import reports
+from dynamo.osutil.file_owners import make_files_private
 from dynamo.osutil.fsync import make_directory, sync, write_synced
 from dynamo.server.backups.checksums import describe_file, drop_from_page_cache
 from dynamo.server.backups.manifest import (
@@ -165,6 +166,7 @@ def restore(
             elif not secret.exists():
                 write_synced(secret, (backup / SECRET).read_bytes(), 0o600, replace=False)
             write_synced(draft / RESTORED, json.dumps(_source_of(note)))
+            make_files_private(draft)
             copy_permissions(data_dir, draft)
             previous = _replace(data_dir, draft)
             undo.pop_all()

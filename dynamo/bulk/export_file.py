@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import os
 import shutil
 import zlib
 from contextlib import ExitStack, suppress
@@ -30,7 +31,7 @@ from dynamo.client.calls.scan import Position
 from dynamo.client.errors import DynamoError
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.ring import storage_key
-from dynamo.osutil.file_owners import check_links, inherit_access
+from dynamo.osutil.file_owners import PRIVATE, check_links, inherit_access, private_opener
 from dynamo.osutil.fsync import check_replaceable, sync, try_lock, write_synced
 
 CHUNK_BYTES = 1 << 20
@@ -111,7 +112,7 @@ class ExportFile:
             if restart or not self.partial.exists():
                 self.partial.unlink(missing_ok=True)
                 self._sums.truncate(0)
-                write_synced(self._info, json.dumps(self._scope.info()) + "\n")
+                write_synced(self._info, json.dumps(self._scope.info()) + "\n", PRIVATE)
             else:
                 self._check()
                 position = self._resume()
@@ -120,9 +121,11 @@ class ExportFile:
         return position
 
     def _open_draft(self, draft: Path, mode: str) -> IO[bytes]:
-        """Open a file that will replace the output, with the owner and permissions of that."""
+        """Open a file that will replace the output: with its owner and mode, or else private."""
         check_links(draft)
-        file = draft.open(mode, CHUNK_BYTES)
+        file = open(draft, mode, CHUNK_BYTES, opener=private_opener)  # noqa: SIM115
+        with suppress(OSError):  # an earlier run may have left the draft with another mode
+            os.fchmod(file.fileno(), PRIVATE)
         with suppress(OSError):  # `open` has checked that those of an existing output can be kept
             inherit_access(file.fileno(), self.path)
         return file
@@ -138,7 +141,7 @@ class ExportFile:
         if saved == wanted:
             return
         if saved == whole:
-            write_synced(self._info, json.dumps(wanted) + "\n")
+            write_synced(self._info, json.dumps(wanted) + "\n", PRIVATE)
             return
         if saved == whole | {"rest": True}:
             raise Refused(
@@ -227,9 +230,10 @@ class ExportFile:
         self._sums_path.unlink(missing_ok=True)
 
     def _compress(self, target: Path) -> None:
+        target.unlink(missing_ok=True)
         with (
             self.partial.open("rb") as lines,
-            self._open_draft(target, "wb") as file,
+            self._open_draft(target, "xb") as file,
             gzip.GzipFile("", "wb", GZIP_LEVEL, file) as compressed,
         ):
             shutil.copyfileobj(lines, compressed, CHUNK_BYTES)

@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
+from dynamo.osutil.file_owners import PRIVATE
 from dynamo.osutil.fsync import sync_descriptor
 
 GZIP_LEVEL = 6
@@ -28,6 +29,7 @@ def is_stream(path: Path) -> bool:
 def open_stream(path: Path) -> Iterator[Callable[[bytes], Any]]:
     """Yield a function that writes to such a path."""
     with path.open("ab") as file:
+        _make_new_file_private(file)
         with ExitStack() as stack:
             if path.suffix == ".gz":
                 yield stack.enter_context(gzip.GzipFile("", "wb", GZIP_LEVEL, file)).write
@@ -40,6 +42,7 @@ def open_stream(path: Path) -> Iterator[Callable[[bytes], Any]]:
 def open_stdout() -> Iterator[Callable[[bytes], Any]]:
     """Yield a function that writes to stdout."""
     file = sys.stdout.buffer
+    _make_new_file_private(file)
 
     def write(data: bytes) -> None:
         while data:  # with PYTHONUNBUFFERED, a write can be short
@@ -49,6 +52,21 @@ def open_stdout() -> Iterator[Callable[[bytes], Any]]:
 
     yield write
     _flush(file)
+
+
+def _make_new_file_private(file: IO[bytes]) -> None:
+    """If a shell has created a file for this output, make it readable only by its owner.
+
+    A file that existed before has changed since its creation, and keeps its mode.
+    """
+    with suppress(OSError):
+        status = os.fstat(file.fileno())
+        if os.name == "posix" and stat.S_ISREG(status.st_mode) and not status.st_size:
+            from dynamo.storage.file_identity import identity_of
+
+            _, created_ns = identity_of(Path(f"/dev/fd/{file.fileno()}"))
+            if abs(status.st_ctime_ns - created_ns) < 1000:  # macOS reports it as a float
+                os.fchmod(file.fileno(), PRIVATE)
 
 
 def _flush(file: IO[bytes]) -> None:

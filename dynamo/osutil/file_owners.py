@@ -3,6 +3,10 @@
 A file that replaces another keeps those of the original. What root adds to another user's directory
 belongs to that user. Single files get there through `inherit_access`. Libraries create the files of
 a store at any time, so code that writes one runs in `acting_as`.
+
+A new file with users' data is readable only by its owner. A node ensures that with its umask. Other
+code must not change the umask of its process. It uses `private_opener`, or else builds a private
+directory and calls `make_files_private` before it renames that.
 """
 
 from __future__ import annotations
@@ -18,6 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = 0
+PRIVATE = 0o600
 # A directory with one of these is in use by a node or a ring.
 _SIGNS_OF_USE = ("LOCK", "ENGINE", "cluster.secret", "ring.json", "ring.run")
 _ACL = "system.posix_acl_access"
@@ -72,6 +77,11 @@ def owner_of(*paths: Path) -> Owner | None:
 # --- Single files ---------------------------------------------------------------------------------
 
 
+def private_opener(path: str | Path, flags: int) -> int:
+    """An `opener` for `open` that creates files readable only by their owner."""
+    return os.open(path, flags, PRIVATE)
+
+
 def inherit_access(descriptor: int, path: Path) -> None:
     """Give an open file the owner, group and mode that it needs to become `path`.
 
@@ -122,6 +132,18 @@ def _copy_attributes(descriptor: int, path: Path) -> None:
 
 
 # --- Directories ----------------------------------------------------------------------------------
+
+
+def make_files_private(directory: Path) -> None:
+    """Make the files below a directory readable only by their owner, if they can have modes."""
+    for path, status in _walk(directory):
+        if stat.S_ISREG(status.st_mode):
+            with suppress(OSError):
+                descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+                try:
+                    os.fchmod(descriptor, PRIVATE)
+                finally:
+                    os.close(descriptor)
 
 
 def file_uid() -> int:

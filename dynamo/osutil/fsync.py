@@ -95,6 +95,8 @@ def write_synced(path: Path, text: str | bytes, mode: int = 0o666, replace: bool
     Unless `replace` is set, an existing file is kept, and the result is False. The file is then
     published in one step, so that no other process can read it half written.
     """
+    with suppress(OSError):  # a user who opens the draft early could read it later
+        mode &= path.stat().st_mode | 0o600
     # Several processes may race to create a file, but only its owner replaces it.
     with _open_draft(path, mode, is_unique=not replace) as file:
         with suppress(PermissionError):  # for files that others read, see `check_replaceable`

@@ -106,6 +106,7 @@ def start(
         ownership.enter_context(_as_owner(settings.data_dir, path))
         if not settings.cluster.secret:
             settings = load(path, os.environ, True, join, insecure, open_metrics)
+        os.umask(0o077)  # keep the store, its backups and the audit log private to this user
         files = _Files(path, inspect)
         where = settings.data_dir
         logs.setup(settings.name, settings.log, settings.log_level)
@@ -150,8 +151,6 @@ def _run(
     """Run the node at one IP address. Returns the exit code, or None if the address changed."""
     settings = with_current_secret(discovery.settings_at(address))
     raise_descriptor_limit()
-    if settings.key is not None:
-        os.umask(0o077)  # keep the store and audit log private to this user
     handlers = {x: partial(_drain_if_requested, attempt, x) for x in stops}
     parts = NodeParts(settings, files.path, discovery, address, memory, handlers, attempt.resources)
     parts.open()

@@ -85,16 +85,14 @@ def prepare_directory(path: Path) -> None:
 
 
 def copy_permissions(original: Path, replacement: Path) -> None:
-    """Give a new data directory the group, modes and ACLs of another one of the same user."""
+    """Give a new, private data directory the group, modes and ACLs of another of the same user."""
     if not original.is_dir() or original.stat().st_uid != replacement.stat().st_uid:
         return
     model = original / LOCK_FILE
     has_model = model.exists() and model.stat().st_uid == original.stat().st_uid
-    for file in filter(Path.is_file, replacement.iterdir()):
-        if has_model:
+    if has_model:
+        for file in filter(Path.is_file, replacement.iterdir()):
             _copy_access(model, file)
-        else:
-            file.chmod(0o600)  # the directory may be about to admit other users
     _copy_access(original.resolve(), replacement)
 
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from msgspec import msgpack
 
 from dynamo.core.base import spaces
+from dynamo.osutil.file_owners import make_files_private
 from dynamo.osutil.fsync import sync
 from dynamo.storage.contract import Row, StoreError
 from dynamo.storage.disk_format import FORMAT, IDENTITY_KEY, PREFIX, RUN_KEY, Changes, identity_row
@@ -120,6 +121,7 @@ def write_store(
             raise StoreError(f"cannot write {target}: the rows read back differ from those written")
         if target.exists():
             raise StoreError(f"{target} was created in the meantime, and has not been overwritten")
+        make_files_private(output)
         sync(output)
         output.rename(target)
         sync(target.parent)

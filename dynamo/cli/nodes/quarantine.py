@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from base64 import b64decode
 
 import click
@@ -123,16 +122,17 @@ def _check_synced(survey: Survey, holders: list[KeyHolder]) -> None:
 def _export(shell: Shell, survey: Survey, holders: list[KeyHolder], outdated: bool) -> bool:
     """Print the keys and the advice for each holder. Return whether there are any keys."""
     from dynamo.bulk.records import format_line
+    from dynamo.bulk.streams import open_stdout
 
     keys = deletes = 0
-    for rows in rows_by_key(shell.connection, holders, survey.ring.partitions, outdated):
-        deletes += any(row["deleted"] for row in rows)
-        ends_ms = {b64decode(payload): end for row in rows for payload, end in row["values"]}
-        if ends_ms:
-            keys += 1
-            full = bytes.fromhex(rows[0]["key"])
-            sys.stdout.buffer.write(format_line(full, list(ends_ms), b"", list(ends_ms.values())))
-    sys.stdout.buffer.flush()
+    with open_stdout() as write:
+        for rows in rows_by_key(shell.connection, holders, survey.ring.partitions, outdated):
+            deletes += any(row["deleted"] for row in rows)
+            ends_ms = {b64decode(payload): end for row in rows for payload, end in row["values"]}
+            if ends_ms:
+                keys += 1
+                full = bytes.fromhex(rows[0]["key"])
+                write(format_line(full, list(ends_ms), b"", list(ends_ms.values())))
     if not keys and not deletes:
         return False
     also = f"; skipped the tombstones of {plural(deletes, 'key')}" if deletes else ""
