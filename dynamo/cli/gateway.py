@@ -181,9 +181,8 @@ def gateway(
         counters = [WorkerMetrics(shared=True) for _ in range(workers)] if metrics else []
         if metrics:
             urls["metrics_url"] = sockets.enter_context(_metrics(metrics, open_metrics, counters))
-        url = shell.connection.resolved_url()
-        token_file = None
-        if tokens is None and (key := shell.connection.options().key):
+        url, token_file = shell.connection.resolved_url(), None
+        if tokens is None and (key := _access_key(shell)):
             tokens, token_file = _generated_token(key)
         _check_ring(shell, tokens)
         _announce(shell, urls, workers, token_file, is_exposed=not tls and not is_loopback(host))
@@ -192,6 +191,15 @@ def gateway(
         )
         serves = [replace(settings, metrics=own).run for own in counters]
         run_workers(serves or [settings.run] * workers, listener, [redis.listener] if redis else [])
+
+
+def _access_key(shell: Shell) -> str:
+    """Return the access key file that other commands would use for the gateway's ring, or ""."""
+    from dynamo.cli.common.nearby import default_ring_key
+
+    if key := shell.connection.options().key:
+        return key
+    return "" if shell.connection.url or os.environ.get("DYNAMO_URL") else default_ring_key()
 
 
 def _generated_token(key: str) -> tuple[Tokens, Path]:

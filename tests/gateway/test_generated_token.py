@@ -7,12 +7,15 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import dynamo
+from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused
 from dynamo.admin.output_files import refuse_protected
+from dynamo.cli.gateway import _access_key
 from dynamo.gateway.access import Clients
 from dynamo.gateway.token_file import load_token, token_path
 from tests.support.servers.gateway import Api, cause
@@ -115,6 +118,14 @@ def test_without_tokens_a_gateway_ignores_the_key_of_the_environment(monkeypatch
     clients = Clients(lambda key: dynamo.connect_async(url, key=key), None)
     assert clients.find(b"")._calls.options.key == ""
     asyncio.run(clients.aclose())
+
+
+def test_only_the_default_ring_is_served_with_a_nearby_key(monkeypatch):
+    monkeypatch.setattr("dynamo.cli.common.nearby.default_ring_key", lambda: "ring/admin.key")
+    for name in ("DYNAMO_URL", "DYNAMO_KEY"):
+        monkeypatch.delenv(name, raising=False)
+    for url, key in [(None, "ring/admin.key"), ("dynamo://127.0.0.1:1", "")]:
+        assert _access_key(SimpleNamespace(connection=AdminConnection(url, None))) == key
 
 
 @pytest.fixture(scope="module")
