@@ -37,7 +37,11 @@ def deployed(
     defaults = [first + number for first in (CLIENT_PORT, PEER_PORT) for number in range(nodes)]
     addresses = [f"{hosts[i % nodes][0]}:{port}" for i, port in enumerate(ports(len(defaults)))]
     with servers("dynamo") as group:
-        options = ["--nodes", str(nodes), "--durability", durability, *["--secure"] * secure]
+        options = ["--nodes", str(nodes), "--durability", durability]
+        if secure:
+            options.append("--secure")
+        elif "--no-auth" in _run("config", "init", "--help"):  # the default of earlier releases
+            options.append("--no-auth")
         _run("config", "init", str(group.folder), *options)
         for number, (_, prefix) in enumerate(hosts, 1):
             file = group.folder / ("dynamo.toml" if nodes == 1 else f"n{number}.toml")
@@ -54,8 +58,9 @@ def deployed(
         yield DeployedRing(url, key, group.pids)
 
 
-def _run(*words: str, key: str = "") -> None:
+def _run(*words: str, key: str = "") -> str:
     environment = _environment() | {"DYNAMO_KEY": key}
     process = subprocess.run([*DYNAMO, *words], env=environment, capture_output=True, text=True)
     if process.returncode:
         raise PeerFailed(f"dynamo {words[0]} failed: {(process.stderr or process.stdout).strip()}")
+    return process.stdout

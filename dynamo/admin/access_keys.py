@@ -30,7 +30,7 @@ def require_key(connection: AdminConnection) -> ClientKey:
         raise Refused(
             "managing access keys requires an admin key: set DYNAMO_KEY to its file, or add "
             "?key=FILE to the URL. A ring created with authentication has an admin.key",
-            then="dynamo config init DIR --secure",
+            then="dynamo docs security#enable-authentication",
             code="needs_key",
         )
     return key

@@ -6,5 +6,6 @@
     members      existing members that are rebuilt or moved
 
 These choose each node's `addresses`, zone (`host_zones`) and settings (`inheritance`), fill in the
-`templates`, and write the files through `overwrite`. Nothing here prints, prompts or exits.
+`templates`, and write the files through `overwrite`. `previous_ring` tells whether a ring is new,
+and `admin_key` finds the key for commands. Nothing here prints, prompts or exits.
 """

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from dynamo.core.cluster.hosts import host_zone
+from dynamo.server.security.initial_keys import is_loopback
 
 HOST = "127.0.0.1"
 DEFAULT_PORT, DEFAULT_PEER_PORT = 7001, 7101
@@ -45,6 +46,11 @@ def host_ranks(hosts: list[str]) -> list[int]:
 
 def host_of(address: object) -> str:
     return str(address).rpartition(":")[0]
+
+
+def is_local_host(host: str) -> bool:
+    """Whether only this machine can reach a host."""
+    return host == "localhost" or is_loopback(host)
 
 
 def port_of(address: object) -> str:

@@ -47,7 +47,7 @@ def write_copy(
     backup: Path,
     force: bool,
     hosts: list[str],
-    secure: bool,
+    auth: bool | None,
     name: str,
     client_port: int | None,
     peer_port: int | None,
@@ -72,7 +72,7 @@ def write_copy(
     weights = {x.name: x.weight for x in layout.members.values()}
     ring = NewRing(name, layout.n, layout.first_site, sections, layout.partitions, weights)
     files = {directory / f"{member['name']}.toml": member for member in members}
-    settings = write_ring(connection, files, ring, force, secure)
+    settings = write_ring(connection, files, ring, force, auth, needs_permits=False).settings
     notes = [*inheritance_notes(inherited, "the backup"), *_layout_notes(layout, name)]
     if reused := [member["name"] for member in members if _has_taken_port(member, taken)]:
         notes.append(

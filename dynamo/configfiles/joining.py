@@ -10,17 +10,20 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import quote
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
+from dynamo.client.errors import ConfigurationError
+from dynamo.client.options import resolve
 from dynamo.configfiles import overwrite
 from dynamo.configfiles.addresses import Files, MemberAddresses, host_of, new_members, port_of
+from dynamo.configfiles.admin_key import find_admin_key, is_key_of
 from dynamo.configfiles.host_zones import joining_zone
 from dynamo.configfiles.inheritance import for_new_node, inheritance_notes
 from dynamo.configfiles.stored_settings import read_stored
 from dynamo.configfiles.templates import NodeFile, joiner_text
 from dynamo.core.cluster.hosts import host_zone
-from dynamo.osutil.fsync import make_directory
 from dynamo.osutil.textfile import EncodingError, read_text
 from dynamo.server.config import ConfigError, Settings, load, read_sections
 from dynamo.server.security.initial_keys import is_loopback
@@ -35,7 +38,7 @@ class Joiners(NamedTuple):
     changes: list[str]  # the commands that stage the join
     url: str | None  # see `other_ring_url`
     notes: list[str]
-    is_remote_site: bool  # they join another site than the first, which is not on loopback
+    key: Path | None  # see `admin_key_to_export`
 
 
 def write_joiners(
@@ -71,9 +74,13 @@ def write_joiners(
         key_file = f"{name}.key" if known.key else ""
         node = NodeFile(file, member, inherited[name].settings, key_file, own_zone)
         texts[file] = joiner_text(node, known, sections, [x for x in seeds if x != peer], site)
-    url = other_ring_url(join, known)
-    make_directory(directory, 0o777)
-    overwrite.save(connection, texts, join_keys(directory, [*inherited]) if known.key else [])
+    url, key = other_ring_url(join, known), admin_key_to_export(join, known)
+    with overwrite.undoing_on_failure(directory, [file.with_suffix(".key") for file in files]):
+        if known.key:
+            join_keys(directory, [*inherited])
+        overwrite.validate(texts)
+        overwrite.report_changed_settings(connection, texts)
+        overwrite.write_all(texts)
     is_local = is_loopback(known.me.host)
     if is_local and known.members and known.key is None and not known.data_dir.exists():
         load(join, {})  # creates the secret, so that all nodes can start in any order
@@ -82,8 +89,7 @@ def write_joiners(
     if is_other_site and f"f/{site}".encode() not in stored.rows:
         changes.append(suggest.command("cluster replicas", f"{site}={known.config.n}", url=url))
     notes = inheritance_notes(inherited, join)
-    is_remote_site = is_other_site and not is_local
-    return Joiners(files, known.key is not None, changes, url, notes, is_remote_site)
+    return Joiners(files, known.key is not None, changes, url, notes, key)
 
 
 def known_peers(join: Path, known: Settings) -> list[str]:
@@ -98,7 +104,20 @@ def other_ring_url(join: Path, known: Settings) -> str | None:
     named = os.environ.get("DYNAMO_URL", "").removeprefix("dynamo://")
     if not named or not addresses.keys().isdisjoint(re.split("[,/?]", named)):
         return None
-    return f"dynamo://{','.join(addresses)}"
+    key = None if _has_own_key(known) else find_admin_key(known)
+    return f"dynamo://{','.join(addresses)}{f'?key={quote(os.fsencode(key))}' if key else ''}"
+
+
+def admin_key_to_export(join: Path, known: Settings) -> Path | None:
+    """Return the ring's admin key file, if commands lack an access key for this ring."""
+    return None if _has_own_key(known) or other_ring_url(join, known) else find_admin_key(known)
+
+
+def _has_own_key(known: Settings) -> bool:
+    """Whether DYNAMO_URL or DYNAMO_KEY names an access key of the ring."""
+    with suppress(ConfigurationError):
+        return is_key_of(known, Path(resolve(None, os.environ, {}).key))
+    return False
 
 
 def _next_members(

@@ -1,7 +1,7 @@
 """Writes the files of existing members again, for `dynamo config init --join FILE --members`.
 
 A member keeps its name, access key and settings. It gets seeds instead of an initial member list,
-so that it cannot create a ring when it starts with an empty disk.
+so that the other members' files need not list its new address.
 """
 
 from __future__ import annotations
@@ -15,12 +15,13 @@ from dynamo.admin.errors import Refused
 from dynamo.configfiles import overwrite
 from dynamo.configfiles.addresses import Files, MemberAddresses, PlacementError, host_ranks
 from dynamo.configfiles.inheritance import Inherited, for_new_node, for_same_node, inheritance_notes
-from dynamo.configfiles.joining import known_peers, other_ring_url
+from dynamo.configfiles.joining import admin_key_to_export, known_peers, other_ring_url
 from dynamo.configfiles.stored_settings import read_stored
 from dynamo.configfiles.templates import NodeFile, joiner_text
 from dynamo.osutil.textfile import read_text
 from dynamo.server.config import ConfigError, NodeSection, Settings, load, read_sections
 from dynamo.server.security.initial_keys import ALL_NODES
+from dynamo.server.startup.permit import permit_file
 
 
 class RewrittenMembers(NamedTuple):
@@ -29,6 +30,7 @@ class RewrittenMembers(NamedTuple):
     files: Files
     url: str | None  # see `other_ring_url`
     notes: list[str]
+    key: Path | None  # see `admin_key_to_export`
 
 
 class _Member(NamedTuple):
@@ -77,12 +79,15 @@ def write_members(
     kept = overwrite.write_all_and_keep(
         {file: text for file, text in texts.items() if not _is_unchanged(file, text)}
     )
+    for file in texts:
+        permit_file(file).unlink(missing_ok=True)  # it must not create a ring any more
     notes = [f"The previous file was kept as {file}." for file in kept]
     notes += inheritance_notes(inherited, join)
     if any(x.settings.get("durability") == "memory" for x in inherited.values()):
         notes.append("A ring in memory cannot form again from these files after all nodes stop.")
     files = {member.file: addresses for member, addresses in zip(members, moved, strict=True)}
-    return RewrittenMembers(files, other_ring_url(join, known), notes)
+    url, key = other_ring_url(join, known), admin_key_to_export(join, known)
+    return RewrittenMembers(files, url, notes, key)
 
 
 def _find_member(name: str, join: Path, known: Settings) -> _Member:

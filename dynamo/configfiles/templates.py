@@ -43,7 +43,8 @@ secret_file = "cluster.secret"  # {secret}
 r = {r}  # replicas that must respond to a read; 0 means a quorum
 w = {w}  # replicas that must acknowledge a write; 0 means a quorum
 {partitions}
-# The initial members. Use the same list in every file. To add nodes to the running ring:
+# The initial members. Use the same list in every file. After the first start, it only supplies
+# seeds. To add nodes to the running ring:
 # dynamo config init --join {file}
 # Replicas are spread across zones. Set a member's zone = "a" only before the first start.
 {members}{tuning}"""

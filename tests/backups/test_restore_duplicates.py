@@ -99,7 +99,7 @@ def drill(tmp_path: Path, capsys: Out, monkeypatch: pytest.MonkeyPatch) -> Itera
 def test_restore_is_refused_while_the_node_runs_at_another_address(
     drill: Drill, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    drill.create(monkeypatch)
+    drill.create(monkeypatch, "--no-auth")
     for options in ([], ["--dry-run"], ["--force"]):
         error = drill.refusal(*RESTORE, *options)
         assert f"n1 is running at {drill.address(0)}" in error
@@ -130,7 +130,7 @@ def test_restore_is_refused_while_the_node_runs_at_another_address(
 def test_restore_ignores_another_node_or_ring_at_the_previous_address(
     drill: Drill, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    drill.create(monkeypatch)
+    drill.create(monkeypatch, "--no-auth")
     drill.kill("production/n1", "production/n2")
     drill.move("production/n2", {0: 1, 1: 0})
     drill.start("production/n2")
@@ -139,7 +139,7 @@ def test_restore_ignores_another_node_or_ring_at_the_previous_address(
 
     client, peer = map(str, drill.first_ports)
     options = "--nodes", "2", "--client-port", client, "--peer-port", peer
-    run_json(capsys, "config", "init", "other", *options)
+    run_json(capsys, "config", "init", "other", "--no-auth", *options)
     drill.start("other/n1")
     assert not drill.dry_run()["warnings"]
     drill.kill("other/n1")

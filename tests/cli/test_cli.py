@@ -367,7 +367,7 @@ def test_init_writes_a_ring_that_check_accepts(
     checked = json.loads(capsys.readouterr().out)
     assert [file["node"] for file in checked["files"]] == ["n1", "n2", "n3"]
     assert checked["differences"] == []
-    assert not list(here.rglob("*secret*")), "only a node makes the secret"
+    assert f"export DYNAMO_KEY={here / 'ring/admin.key'}" in output["next"]
 
 
 def test_single_node_init_writes_the_default_config_file(
@@ -411,7 +411,7 @@ def test_init_with_join_inherits_the_cluster_settings(
     from dynamo.server.config import load
     from dynamo.server.security.keyring import make_ring_secret
 
-    main(["config", "init", "ring", "--nodes", "3", "--name", "shop"])
+    main(["config", "init", "ring", "--nodes", "3", "--name", "shop", "--no-auth"])
     first = here / "ring" / "n1.toml"
     first.write_text(first.read_text().replace("n = 3", "n = 2") + "\n[tuning]\nprobe_ms = 500\n")
     capsys.readouterr()
@@ -453,10 +453,7 @@ def test_joining_node_gets_ports_unused_on_its_host(here: Path, host: str, port:
 def test_config_show_lists_value_sources_and_hides_the_secret(
     here: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from dynamo.server.security.keyring import make_ring_secret
-
     main(["config", "init"])
-    make_ring_secret(here / "cluster.secret")
     monkeypatch.setenv("DYNAMO_NODE_DURABILITY", "interval")
     monkeypatch.setenv("DYNAMO_TUNING_PROBE_MS", "500")
     capsys.readouterr()

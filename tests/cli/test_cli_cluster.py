@@ -733,6 +733,7 @@ def test_nodes_join_and_leave_a_real_ring_through_the_cli(
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     created = command_json(capsys, "config", "init", str(tmp_path), "--nodes", "3", *options)
     monkeypatch.setenv("DYNAMO_URL", f"{created['url']}?timeout=10s")
+    monkeypatch.setenv("DYNAMO_KEY", str(tmp_path / "admin.key"))
     with ExitStack() as running:
         for file in created["files"]:
             running.enter_context(_started(file))
@@ -740,6 +741,7 @@ def test_nodes_join_and_leave_a_real_ring_through_the_cli(
         for number in range(30):
             assert main(["put", f"key:{number}", "tea"]) == exits.OK
         joined = command_json(capsys, "config", "init", "--join", created["files"][0])
+        command_json(capsys, "keys", "admit", str(tmp_path / "n4.key"))
         running.enter_context(_started(joined["files"][0]))
         assert until(lambda: "n4" in command_json(capsys, "status")["changes"]["outside"], 30)
         assert command_json(capsys, "cluster", "join", "n4")["staged"][0]["node"] == "n4"

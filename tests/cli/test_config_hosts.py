@@ -18,6 +18,7 @@ pytestmark = pytest.mark.thorough
 @pytest.fixture(autouse=True)
 def _workstation(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DYNAMO_KEY", "prod/admin.key")
     assert main(["config", "init", "prod", "--hosts", "10.0.0.1,10.0.0.2,10.0.0.3"]) == 0
     printed = capsys.readouterr().out
     assert "dynamo docs deploy" in printed

@@ -218,7 +218,7 @@ def test_a_copy_on_this_machine_takes_nothing_that_describes_a_server(original, 
         assert name not in file["node"]
         assert f"{name} = " in notes
     assert 'data_dir = "/data/n1"' in notes
-    assert "add --secure" in notes
+    assert "applications need new access keys" in notes
 
 
 @pytest.mark.net

@@ -21,7 +21,7 @@ def _in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 def test_joining_nodes_inherit_the_first_site_and_unpinned_quorums(capsys: Out) -> None:
     files = run_json(capsys, "config", "init", "ring", "--nodes", "2", "--site", "eu")["files"]
     report = run_json(capsys, "config", "init", "--join", files[0], "--nodes", "2", "--site", "us")
-    assert report["next"][2:] == [
+    assert report["next"][-4:] == [
         "dynamo cluster join n3 n4 --site us",
         "dynamo cluster replicas us=3",
         "dynamo cluster plan",
@@ -33,7 +33,7 @@ def test_joining_nodes_inherit_the_first_site_and_unpinned_quorums(capsys: Out) 
         assert (config.first_site, config.n, config.r, config.w) == ("eu", 3, 0, 0)
     assert run_json(capsys, "config", "check", *files)["differences"] == []
     report = run_json(capsys, "config", "init", "--join", files[-1], "--site", "eu")
-    assert report["next"][1:3] == ["dynamo cluster join n5 --site eu", "dynamo cluster plan"]
+    assert report["next"][-3:-1] == ["dynamo cluster join n5 --site eu", "dynamo cluster plan"]
 
 
 def test_joining_nodes_inherit_the_ports_metrics_and_engine(capsys: Out) -> None:

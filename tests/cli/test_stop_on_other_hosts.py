@@ -37,7 +37,7 @@ def running(file):
             node.kill()
 
 
-@pytest.mark.parametrize("options", [[], ["--secure"]], ids=["open", "secure"])
+@pytest.mark.parametrize("options", [["--no-auth"], []], ids=["open", "secure"])
 def test_a_node_that_serves_elsewhere_is_not_reported_as_stopped(init, capsys, options):
     init("host", *options)
     init("other-ring", *options)

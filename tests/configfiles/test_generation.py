@@ -10,7 +10,7 @@ from dynamo.server.config import load
 
 
 def write_two_nodes(directory, peer_port):
-    options = {"force": False, "secure": False, "name": "shop", "durability": None}
+    options = {"force": False, "auth": None, "name": "shop", "durability": None}
     ports = {"client_port": 8001, "peer_port": peer_port}
     return write_new_ring(
         AdminConnection(None, None), directory, hosts=[HOST] * 2, **options, **ports

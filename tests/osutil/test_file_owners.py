@@ -151,7 +151,7 @@ def test_root_does_not_follow_a_link_of_the_owner_to_a_file_of_root(name: str, h
 @pytest.mark.thorough
 @pytest.mark.parametrize("engine", ENGINES)
 def test_commands_of_root_leave_only_files_of_the_service(engine: str, home: Path) -> None:
-    config, url = configure(home, "--engine", engine)
+    config, url = configure(home, "--no-auth", "--engine", engine)
     data, saved = home / "n1", home.parent / "saved"
     with serving(config) as node:
         assert run("health", "--wait", "60s", "--url", url) == 0

@@ -99,7 +99,7 @@ class Site:
         return "".join(log.read_text() for log in self.folder.glob("*.log"))
 
 
-@pytest.fixture(params=[(), ("--secure",)], ids=["plain", "secure"])
+@pytest.fixture(params=[("--no-auth",), ()], ids=["plain", "secure"])
 def production(
     request: pytest.FixtureRequest, tmp_path: Path, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[Site, Path]]:
@@ -124,7 +124,7 @@ def test_staging_ring_restored_from_a_backup_is_isolated_from_production(
     production: tuple[Site, Path], tmp_path: Path, capsys: Out
 ) -> None:
     real, saved = production
-    staging = Site(tmp_path / "staging", capsys, *(["--secure"] if real.key else []))
+    staging = Site(tmp_path / "staging", capsys, *([] if real.key else ["--no-auth"]))
     staging.restore(saved)
     for name in NAMES:
         cluster, rows = read_space(staging.folder / name, RING)
@@ -188,7 +188,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def staging(tmp_path: Path, capsys: Out) -> Site:
-    site = Site(tmp_path / "staging", capsys)
+    site = Site(tmp_path / "staging", capsys, "--no-auth")
     change(site, "n = 3", "partitions = 16\nn = 3")
     return site
 
@@ -306,7 +306,8 @@ def test_files_from_a_backup_have_its_node_names_and_fixed_settings(
         run_json(capsys, "backup", str(saved), "--fetch", "--url", ring.url)
     report = run_json(capsys, "config", "init", str(folder), "--from-backup", str(saved))
     assert report["files"] == [str(folder / "db.toml")]
-    assert not any("node start" in step for step in report["next"]), "it would start an empty ring"
+    assert not [*folder.glob("*.permit")], "it would start an empty ring"
+    assert (folder / "admin.key").exists()
     config = load(folder / "db.toml", {}, make=False).config
     assert (config.partitions, config.n, config.first_site) == (4, 1, "eu")
     assert run_json(capsys, "restore", str(saved / "db"), "-c", report["files"][0])["own_ring"]

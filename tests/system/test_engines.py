@@ -216,7 +216,7 @@ def test_only_founder_rejoins_its_ring_instead_of_creating_another(nodes, monkey
     folder, (client, peer, client2, peer2) = nodes.folder, free_ports(4)
     monkeypatch.setenv("DYNAMO_CLUSTER_PARTITIONS", "16")
     options = ["--engine", "sqlite", "--client-port", client, "--peer-port", peer]
-    run("config", "init", folder, *options, *["--secure"] * secure)
+    run("config", "init", folder, *options, "--secure" if secure else "--no-auth")
     nodes.start("dynamo.toml")
     options = ["--engine", "sqlite", "--client-port", client2, "--peer-port", peer2]
     run("config", "init", folder, "--join", folder / "dynamo.toml", *options)

@@ -44,7 +44,15 @@ class Site:
         shutil.rmtree(ring, ignore_errors=True)
         command = [sys.executable, "-m", "dynamo"]
         ports = ["--client-port", str(self._ports[0]), "--peer-port", str(self._ports[1])]
-        init = ["config", "init", str(ring), "--nodes", str(nodes), *ports, *flags]
+        init = [
+            "config",
+            "init",
+            str(ring),
+            "--nodes",
+            str(nodes),
+            *ports,
+            *(flags or ["--no-auth"]),
+        ]
         assert main(init) == 0
         for file in sorted(ring.glob("*.toml")):
             start = [*command, "node", "start", "-c", str(file)]

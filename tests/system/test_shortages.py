@@ -66,7 +66,7 @@ class ShortageProcessRing:
         self.ports = range(client_port, client_port + len(NODES))
         self.url = "dynamo://" + ",".join(f"127.0.0.1:{port}" for port in self.ports)
         options = f"--nodes 3 --engine {engine} --client-port {client_port} --peer-port {peer_port}"
-        run_text(capsys, "config", "init", str(home), *options.split())
+        run_text(capsys, "config", "init", str(home), "--no-auth", *options.split())
         variables = {
             "DYNAMO_CLUSTER_PARTITIONS": "16",
             "DYNAMO_TUNING_PENDING_BYTES_MAX": str(PENDING_BYTES),

@@ -278,7 +278,7 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     dynamo config init                 one node: ./dynamo.toml
     dynamo config init ring --nodes 3  ring/n1.toml, ring/n2.toml, ring/n3.toml
     dynamo config init --nodes 5 --name shop --client-port 8001 --peer-port 8101
-    dynamo config init ring --hosts 10.0.0.1,10.0.0.2,10.0.0.3   three machines, secured
+    dynamo config init ring --hosts 10.0.0.1,10.0.0.2,10.0.0.3   three machines
     dynamo config init ring --hosts db1,db2,db3 --nodes-per-host 4   three large machines
     dynamo config init --join ring/n1.toml   one more node: ring/n4.toml
     dynamo config init --join ring/n1.toml --nodes 3 --site us   three nodes for the site us
@@ -316,7 +316,7 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
 @click.option(
     "--hosts",
     metavar="HOST,HOST",
-    help="Host name or IPv4 address of each node. Any non-loopback host turns on authentication.",
+    help="Host name or IPv4 address of each node. Default: 127.0.0.1.",
 )
 @click.option(
     "--nodes-per-host",
@@ -324,7 +324,11 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     help="Number of nodes on each of the --hosts. A node uses about one core. Default: 1.",
 )
 @click.option(
-    "--secure", is_flag=True, help="Generate access keys for authentication and encryption."
+    "--secure/--no-auth",
+    "auth",
+    default=None,
+    help="Generate access keys for authentication and encryption, or let every account on this "
+    "machine use a ring on loopback. Default: --secure, unless the ring exists without keys.",
 )
 @click.option("--name", default="dynamo", show_default=True, help="Name of the ring.")
 @click.option(
@@ -369,7 +373,7 @@ def init(
     from_backup: Path | None,
     zone: str,
     force: bool,
-    secure: bool,
+    auth: bool | None,
     hosts: str | None,
     nodes: int | None,
     nodes_per_host: int | None,
@@ -381,8 +385,11 @@ def init(
 
     The files are written to DIR, by default the working directory. A single node gets dynamo.toml,
     which `dynamo node start` reads by default. Data directories are placed next to the files. The
-    command starts no nodes and overwrites nothing without --force. Even then, it refuses to change
-    the members of a ring that has data on this machine, or responds.
+    command starts no nodes and overwrites nothing without --force.
+
+    A new ring also gets a secret, access keys, and a permit for each node, with which the node
+    creates the ring at its first start. Rewriting the files of a ring that may have started issues
+    no permits, and does not change its members.
 
     With --join or --from-backup, a node takes the existing settings, with its own directory and
     addresses. The output names those that it does not take, such as faults or a weaker durability.
@@ -393,6 +400,7 @@ def init(
     nodes on its host. A new host becomes a zone only if the ring's hosts are zones.
     """
     from dynamo.cli.nodes.config_init import write, write_copy, write_joiners, write_members
+    from dynamo.configfiles.addresses import is_local_host
     from dynamo.core.base.config import check_site_name
 
     if wanted["site"] is not None:
@@ -403,11 +411,15 @@ def init(
     places = _hosts(hosts, nodes, nodes_per_host)
     if from_backup is not None and (join or nodes or wanted["site"]):
         raise click.UsageError("--from-backup cannot be used with --join, --nodes or --site")
+    if auth is False and (remote := [x for x in places if not is_local_host(x)]):
+        raise click.UsageError(
+            f"--no-auth requires loopback addresses, but other machines can reach {remote[0]}"
+        )
     if join is not None:
-        if secure:
+        if auth is not None:
             raise click.UsageError(
-                "--secure cannot be used with --join: a joining node inherits the ring's "
-                "security settings"
+                f"{'--secure' if auth else '--no-auth'} cannot be used with --join: a joining node "
+                "inherits the ring's security settings"
             )
         del wanted["name"]
         if members is None:
@@ -426,10 +438,10 @@ def init(
     elif from_backup is not None:
         del wanted["site"]
         wanted["hosts"] = places if hosts else []
-        write_copy(shell, directory or Path("."), from_backup, force=force, secure=secure, **wanted)
+        write_copy(shell, directory or Path("."), from_backup, force=force, auth=auth, **wanted)
     else:
         wanted["limits_width"] = (nodes_per_host or 1) > 1
-        write(shell, directory or Path("."), force, places, secure, **wanted)
+        write(shell, directory or Path("."), force, places, auth, **wanted)
 
 
 def _hosts(hosts: str | None, nodes: int | None, per_host: int | None) -> list[str]:

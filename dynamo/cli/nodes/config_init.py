@@ -26,20 +26,18 @@ def write(
     directory: Path,
     force: bool,
     hosts: list[str],
-    secure: bool,
+    auth: bool | None,
     *,
     limits_width: bool = False,
     **options: Any,
 ) -> None:
     """Configure a new ring, then print the next steps."""
     with _usage_errors():
-        files, settings = new_ring.write_new_ring(
-            shell.connection, directory, force, hosts, secure, **options
-        )
+        ring = new_ring.write_new_ring(shell.connection, directory, force, hosts, auth, **options)
     width = SCATTER_WIDTH if limits_width and len(hosts) > SCATTER_WIDTH + 1 else 0
-    warnings = layout_warnings(settings.members, new_ring.COPIES)
-    _warn_of_ports(shell, files)
-    config_steps.print_new_ring(shell, directory, files, bool(settings.key), width, warnings)
+    warnings = layout_warnings(ring.settings.members, new_ring.COPIES)
+    _warn_of_ports(shell, ring.files)
+    config_steps.print_ring(shell, ring, width, warnings)
 
 
 def write_copy(shell: Shell, directory: Path, backup: Path, **options: Any) -> None:
@@ -59,14 +57,8 @@ def write_joiners(
     """Configure new nodes for the ring of `join`, then print how to add them."""
     with _usage_errors():
         new = joining.write_joiners(shell.connection, directory, join, force, hosts, **options)
-    if new.is_remote_site:
-        shell.warn(
-            "Then run `dynamo doctor`, and change the first site's files as it shows. Otherwise, "
-            "that site may start as an empty ring after losing its machines.",
-            at_end=True,
-        )
     _warn_of_ports(shell, new.files)
-    config_steps.print_joiners(shell, new.files, new.has_keys, new.changes, new.url, new.notes)
+    config_steps.print_joiners(shell, new)
 
 
 def write_members(shell: Shell, join: Path, listed: str, hosts: list[str], **options: Any) -> None:
@@ -77,8 +69,8 @@ def write_members(shell: Shell, join: Path, listed: str, hosts: list[str], **opt
     if hosts and len(hosts) != len(names):
         raise click.UsageError("with --members, list a host for each. A host can be repeated")
     with _usage_errors():
-        files, url, notes = members.write_members(join, names, hosts, **options)
-    config_steps.print_members(shell, files, url, notes)
+        rewritten = members.write_members(join, names, hosts, **options)
+    config_steps.print_members(shell, rewritten)
 
 
 @contextmanager

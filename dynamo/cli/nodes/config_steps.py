@@ -13,41 +13,73 @@ from dynamo.admin.suggest import shell_word
 from dynamo.cli.common.shared import Shell
 from dynamo.client.formatting import escaped, join_words
 from dynamo.client.options import DEFAULT_URL
-from dynamo.configfiles.addresses import Files, MemberAddresses
+from dynamo.configfiles.addresses import Files, MemberAddresses, host_of, is_local_host
+from dynamo.configfiles.joining import Joiners
+from dynamo.configfiles.members import RewrittenMembers
+from dynamo.configfiles.new_ring import WrittenRing
 from dynamo.configfiles.templates import ADMIN_FILE
 
 if TYPE_CHECKING:
     from dynamo.backups.layout import BackupLayout
 
+NO_KEYS = "The ring has no access keys, so every account on this machine can read and change it."
 
-def print_new_ring(
-    shell: Shell, directory: Path, files: Files, keys: bool, scatter_width: int, warnings: list[str]
-) -> None:
-    """Print the steps that start a ring, and store a first key in it."""
-    commands, url = [*_starts(files)], _url_of(files)
-    if keys:
-        commands.append(f"export DYNAMO_KEY={shell_word(str(directory / ADMIN_FILE))}")
+
+def print_ring(shell: Shell, ring: WrittenRing, scatter_width: int, warnings: list[str]) -> None:
+    """Print the steps that start a ring and, if it is new, store a first key in it."""
+    files, url = ring.files, _url_of(ring.files)
+    key = next(iter(files)).with_name(ADMIN_FILE) if ring.settings.key else None
+    commands = [*_starts(files), *_export_key(key)]
+    if key is None and os.environ.get("DYNAMO_KEY"):
+        commands.append("unset DYNAMO_KEY")
     # Without a URL commands ask the first node alone, and look for others once it is down.
     if url != DEFAULT_URL or "DYNAMO_URL" in os.environ:
         commands.append(f"export DYNAMO_URL={shell_word(url)}")
     commands.append("dynamo health --wait 30s")
-    if scatter_width:
-        commands.append(f"dynamo cluster scatter-width {scatter_width}")
-        commands.append("dynamo cluster commit --yes --wait")
-    commands += ["dynamo put greeting hello", "dynamo explain greeting"]
+    if ring.previous.evidence is None:
+        if scatter_width:
+            commands.append(f"dynamo cluster scatter-width {scatter_width}")
+            commands.append("dynamo cluster commit --yes --wait")
+        commands += ["dynamo put greeting hello", "dynamo explain greeting"]
+    notes = [*_existing_ring_notes(ring)]
     if shell.json:
-        _emit(shell, files, commands, url=url, warnings=warnings)
+        _emit(shell, files, commands, url=url, notes=notes, warnings=warnings)
         return
-    private = f"{directory / ADMIN_FILE} grants full access to the ring: keep it private."
-    _print_steps(shell, files, [private] if keys else [], "Next:", commands)
+    access = f"{key} grants full access to the ring: keep it private." if key else NO_KEYS
+    _print_steps(shell, files, [access, *notes], "Next:", commands)
     for warning in warnings:
         shell.notify(f"\nWarning: {warning}")
+
+
+def _existing_ring_notes(ring: WrittenRing) -> Iterator[str]:
+    evidence, file = ring.previous.evidence, next(iter(ring.files))
+    if evidence is None or ring.settings.durability == "memory":
+        return
+    yield (
+        f"{evidence} belongs to a ring that may have started, so these files do not create a ring "
+        "or change its members."
+    )
+    if ring.new_keys:
+        yield (
+            f"That ring does not know the new {join_words(map(str, ring.new_keys))}. If you have "
+            "the originals, put them back and repeat this command."
+        )
+    yield f"To add nodes: {suggest.command('config init', join=file)}"
+    yield (
+        "If no node has data, and you want an empty ring, start the nodes and run this once on "
+        f"the first one's machine: {suggest.command('node bootstrap', c=file)}"
+    )
+
+
+def _export_key(key: Path | None) -> list[str]:
+    """The path is absolute, so that commands also work in another directory."""
+    return [f"export DYNAMO_KEY={shell_word(str(key.absolute()))}"] if key else []
 
 
 def print_copy(
     shell: Shell, files: Files, layout: BackupLayout, keys: bool, notes: list[str]
 ) -> None:
-    """Print no command that starts a node, which would create an empty ring before the restore."""
+    """Print the steps that restore a backup into the new ring."""
     from dynamo.backups.restore_job import COPY_PROCEDURE
 
     directory, url = next(iter(files)).parent, _url_of(files)
@@ -58,6 +90,7 @@ def print_copy(
         commands.append(f"dynamo health --wait 10m --url {shell_word(url + key)}")
     else:
         commands = [suggest.command("restore", layout.directory, c=file) for file in files]
+        commands += _export_key(directory / ADMIN_FILE if keys else None)
         commands.append(f"dynamo docs {COPY_PROCEDURE}")
     if shell.json:
         _emit(shell, files, commands, url=url, notes=notes)
@@ -77,18 +110,18 @@ def _key_notes(layout: BackupLayout, directory: Path, keys: bool) -> Iterator[st
         for name, key in sorted(layout.client_keys.items()):
             yield f"The original ring had the access key {name}: {grants_text(key.allow)}."
     elif layout.has_keys:
-        yield "Unlike the original, this ring has no access keys. To require them, add --secure."
+        yield "Unlike the original, this ring has no access keys. To require them, use --secure."
 
 
-def print_joiners(
-    shell: Shell, files: Files, keys: bool, changes: list[str], url: str | None, notes: list[str]
-) -> None:
+def print_joiners(shell: Shell, joiners: Joiners) -> None:
     """Print the steps that add new nodes, and how they differ for a replacement."""
+    files, keys, changes, url, notes, key = joiners
+    commands = _export_key(key)
     if is_remote := keys and _has_remote_host(files):
-        commands = [suggest.command("hosts add", *files, url=url)]
+        commands += [suggest.command("hosts add", *files, url=url)]
     else:
         admit = suggest.command("keys admit", *(x.with_suffix(".key") for x in files), url=url)
-        commands = [*([admit] if keys else []), *_starts(files)]
+        commands += [*([admit] if keys else []), *_starts(files)]
     commands += [*changes, *(suggest.command(f"cluster {x}", url=url) for x in ("plan", "commit"))]
     if shell.json:
         _emit(shell, files, commands, notes=notes)
@@ -102,9 +135,10 @@ def print_joiners(
         shell.print("If that member is down, also add --skip health to the first command.")
 
 
-def print_members(shell: Shell, files: Files, url: str | None, notes: list[str]) -> None:
+def print_members(shell: Shell, rewritten: RewrittenMembers) -> None:
     """Print the steps for existing members, which need no change of the ring."""
-    commands = [*_starts(files), suggest.command("health", wait="4h", url=url)]
+    files, url, notes, key = rewritten
+    commands = [*_export_key(key), *_starts(files), suggest.command("health", wait="4h", url=url)]
     notes = [*notes, _restore_note(files)]
     if shell.json:
         _emit(shell, files, commands, notes=notes)
@@ -119,7 +153,7 @@ def _restore_note(files: Files) -> str:
         restore = suggest.command("hosts restore", "BACKUP", next(iter(files)).parent)
     else:
         restore = suggest.command("restore", "BACKUP", c="FILE")
-    return f"If every machine is lost, do not start empty nodes. Restore them instead: {restore}"
+    return f"If every machine is lost, restore the nodes before you start them: {restore}"
 
 
 def _emit(shell: Shell, files: Files, commands: list[str], **optional: Any) -> None:
@@ -142,8 +176,7 @@ def _starts(files: Files) -> Iterator[str]:
 
 
 def _is_remote(member: MemberAddresses) -> bool:
-    host = member["client"].rpartition(":")[0]
-    return not host.startswith("127.") and host != "localhost"
+    return not is_local_host(host_of(member["client"]))
 
 
 def _has_remote_host(files: Files) -> bool:

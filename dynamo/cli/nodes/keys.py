@@ -46,7 +46,7 @@ OUT = click.option(
 def keys() -> None:
     """Create, rotate and revoke access keys for clients and nodes.
 
-    Requires a ring with authentication (`dynamo config init --secure`). A private key is a file
+    Requires a ring with authentication, which `dynamo config init` enables. A private key is a file
     readable only by its owner. The ring stores the public key and its permissions. To list the keys
     of a bucket instead, use `dynamo scan`.
     """

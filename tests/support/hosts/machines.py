@@ -48,12 +48,14 @@ class Machines:
             subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True)
 
     def start(self, number: int, code: Path = ROOT, files: str = "ring", machine: int = 0) -> None:
-        """Start a node from a copy of its three files, as `config init` instructs."""
+        """Start a node from a copy of its three files, and move its permit there if it has one."""
         name = f"n{number}"
         directory = self.directory / "hosts" / f"{files}{number}"
         directory.mkdir(parents=True, exist_ok=True)
         for file in (f"{name}.toml", f"{name}.key", "cluster.secret"):
             shutil.copy2(self.directory / files / file, directory)
+        if (permit := self.directory / files / f"{name}.permit").exists():
+            shutil.move(permit, directory)
         with open(directory / "node.log", "ab") as log:
             self.nodes[name] = subprocess.Popen(
                 [*self._dynamo(machine or number), "node", "start", "-c", f"{name}.toml"],
