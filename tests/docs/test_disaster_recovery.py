@@ -29,7 +29,7 @@ from tests.support.hosts.deployment import (
 from tests.support.hosts.deployment import ring as ring
 from tests.support.hosts.stand_in_hosts import on_loopback
 
-QUORUM, SITE, PROTECT = "A quorum is lost", "A site is lost", "Protect the founding site"
+QUORUM, SITE = "A quorum is lost", "A site is lost"
 REPLACE_QUORUM = "Replace a lost quorum"
 SECRET, ADMIN_KEY = "The secret is lost", "The admin key is lost"
 SALVAGE, MOVE, RESET = "Salvage a data directory", "Move the data to a new ring", "Reset a ring"
@@ -42,7 +42,7 @@ pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.thorough]
 
 def test_the_page_has_no_procedure_without_a_test() -> None:
     assert [*procedures()] == [
-        *(BEFORE, NODE, REPLACE, QUORUM, REPLACE_QUORUM, SITE, PROTECT, MACHINES, WITHOUT_KEYS),
+        *(BEFORE, NODE, REPLACE, QUORUM, REPLACE_QUORUM, SITE, MACHINES, WITHOUT_KEYS),
         *(SECRET, ADMIN_KEY, RETURN, REVOKED, SALVAGE, MOVE, RESET),
     ]
 
@@ -250,7 +250,7 @@ def test_lost_sites_are_rebuilt(ring: Deployment) -> None:
     ring.await_down(*FIRST)
     Reader(ring).follow(SITE)
     before = {
-        "start it": lambda: ring.kill(*US),  # so that the founders could create an empty ring
+        "start it": lambda: ring.kill(*US),
         "Wait for `HEALTHY`": lambda: check_that_the_founders_wait_for_the_other_site(ring),
     }
     changes = {"--join prod/n1.toml --members n3 --hosts 10.0.0.4": quoted("--join prod/n4.toml")}
@@ -261,14 +261,11 @@ def test_lost_sites_are_rebuilt(ring: Deployment) -> None:
 
 
 @pytest.mark.slow
-def test_a_protected_founding_site_creates_no_ring_after_losing_its_disks(ring: Deployment) -> None:
+def test_the_first_site_creates_no_ring_after_losing_its_disks(ring: Deployment) -> None:
     ring.create()
     ring.add_site()
-    Reader(ring).follow(PROTECT)
-    assert "can create a ring" not in " ".join(ring.run("dynamo doctor || test $? = 5").split())
     ring.destroy(*FIRST)
     ring.kill(*US)
-    ring.run("rm -f hosts/*/var/lib/dynamo/*.seeds")
     ring.start(*FIRST)
     check_that_the_founders_wait_for_the_other_site(ring)
     ring.await_health()

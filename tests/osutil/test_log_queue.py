@@ -22,6 +22,7 @@ from dynamo.embedded.processes import free_ports
 from dynamo.net.addresses import Address
 from dynamo.osutil import log_queue
 from dynamo.osutil.log_queue import DROPPED, LogQueue
+from dynamo.server.startup import permit
 from tests.support.commands import Out, run_text
 
 PATIENCE_S = 60
@@ -155,6 +156,7 @@ def test_node_serves_reports_and_stops_while_its_output_is_blocked(
     (tmp_path / "n1.toml").write_text(
         f"[node]\n{member}[cluster]\npartitions=8\n[[members]]\n{member}"
     )
+    permit.issue([tmp_path / "n1.toml"])
     command = [sys.executable, "-m", "dynamo", "node", "start", "-c", str(tmp_path / "n1.toml")]
     url, nodes = f"dynamo://127.0.0.1:{client}", {"n1": Address("127.0.0.1", client)}
     monkeypatch.setattr("dynamo.admin.health.checks.LOG_BLOCKED_S", 0)

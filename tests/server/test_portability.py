@@ -18,6 +18,7 @@ import dynamo
 from dynamo.cli.common import exits
 from dynamo.embedded.pidfile import PidFile, until
 from dynamo.embedded.processes import free_ports
+from dynamo.server.startup import permit
 from tests.support import ROOT
 from tests.support.builds import releases
 from tests.support.plugins.engines import ENGINES
@@ -70,6 +71,7 @@ class Node:
         self.file = directory / "n1.toml"
         member = f'name = "n1"\nclient = "127.0.0.1:{self.client}"\npeer = "127.0.0.1:{peer}"\n'
         self.file.write_text(f'[node]\n{member}durability = "{durability}"\n[[members]]\n{member}')
+        permit.issue([self.file])
 
     def command(self, verb: str, *flags: str) -> list[str]:
         return [sys.executable, "-m", "dynamo", "node", verb, "-c", str(self.file), *flags]

@@ -37,6 +37,7 @@ from dynamo.server.network import peers as peers_module
 from dynamo.server.network.send_queues import batches
 from dynamo.server.network.sockets import CLIENT_FRAME_SPARE_BYTES, StartError
 from dynamo.server.security.keyring import make_ring_secret
+from dynamo.server.startup import permit
 from tests.support.fakes.stub_node import STATUS, StubNode, direct_get, from_client, write_settings
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
@@ -918,6 +919,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Process]]:
         f'peer="127.0.0.1:{ports[1]}"\n'
     )
     (tmp_path / "n1.toml").write_text(text)
+    permit.issue([tmp_path / "n1.toml"])
 
     def start_one(*arguments: str, command: list[str] | None = None) -> Process:
         made.append(Process(tmp_path, *arguments, command=command))

@@ -24,6 +24,7 @@ from dynamo.net.addresses import Address
 from dynamo.server.config import ConfigError
 from dynamo.server.exit_codes import FAILED, REFUSED, disk_problem, exit_code
 from dynamo.server.network.sockets import StartError
+from dynamo.server.startup import permit
 from dynamo.storage import (
     StoreError,
     StoreUnusable,
@@ -78,6 +79,7 @@ class Node:
         mine = f'name="n1"\nclient="127.0.0.1:{self.client}"\npeer="127.0.0.1:{self.peer}"\n'
         self.file = directory / "n1.toml"
         self.file.write_text(f"[node]\n{mine}[cluster]\npartitions=8\n[[members]]\n{mine}")
+        permit.issue([self.file])
         self.running: list[subprocess.Popen[str]] = []
 
     def start(

@@ -36,11 +36,10 @@ def write_old_keys(ring: Ring) -> list[str]:
     return [key for key, names in holders.items() if set(names) & set(LATER)]
 
 
-def restart_founders_empty(ring: Ring, keeps_seeds: bool) -> None:
+def restart_founders_empty(ring: Ring, in_memory: bool) -> None:
     for name in FOUNDERS:
         ring.wipe(name)
-    if not keeps_seeds:
-        ring.world.census.recorded_seeds.clear()
+    ring.world.census.is_recreatable = in_memory
     ring.partition(LATER)
     for name in FOUNDERS:
         ring.world.held_down.pop(name)
@@ -85,7 +84,7 @@ def fewest_replicas(ring: Ring, keys: list[str]) -> int:
 def test_empty_initial_members_wait_for_later_members() -> None:
     with grown_ring() as ring:
         keys = write_old_keys(ring)
-        restart_founders_empty(ring, keeps_seeds=True)
+        restart_founders_empty(ring, in_memory=False)
         with pytest.raises(dynamo.DynamoError):
             ring.client(via="n1").read(keys[0])
         ring.heal()
@@ -108,7 +107,7 @@ def test_ring_without_surviving_members_starts_again(shrinks: bool) -> None:
 
 def test_health_fails_as_soon_as_an_unknown_member_makes_contact() -> None:
     with grown_ring() as ring:
-        restart_founders_empty(ring, keeps_seeds=False)
+        restart_founders_empty(ring, in_memory=True)
         founder, later = (ring.world.hosts[name].node for name in ("n1", "n4"))
         now_ms = founder.turn.now_ms
         founder.lineage.admit("n9", [m.Origin((), FRESH), m.Ping(1)], now_ms)  # about to join
@@ -154,7 +153,7 @@ def test_ring_that_was_created_again_merges_before_health_passes(
             purge_some(ring)
             ring.advance(5)  # more than the clocks differ
         ring.advance(3)
-        restart_founders_empty(ring, keeps_seeds=False)
+        restart_founders_empty(ring, in_memory=True)
         kv = ring.client(via="n1")
         for number in range(KEYS):  # long enough for the boot numbers to rise
             keys.append(f"new{number}")

@@ -26,6 +26,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.embedded.processes import free_ports
 from dynamo.server.exit_codes import disk_problem
+from dynamo.server.startup import permit
 from dynamo.storage import MemoryStore, StoreFailed, disk_store, failures, open_store, runs
 from dynamo.storage.engines import has_rocksdb
 from tests.nemesis.machines import build_shim
@@ -547,6 +548,7 @@ class Node:
         about = f'[node]\ndata_dir="{data}"\n{mine}[cluster]\npartitions=8\n[[members]]\n{mine}'
         self.file = place / "node.toml"
         self.file.write_text(about)
+        permit.issue([self.file])
         self.url = f"dynamo://127.0.0.1:{client}"
 
     @contextlib.contextmanager

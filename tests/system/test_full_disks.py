@@ -16,6 +16,7 @@ import dynamo
 import dynamo.admin
 from dynamo.cli.main import main
 from dynamo.embedded.processes import free_ports
+from dynamo.server.startup import permit
 from tests.support import ROOT
 from tests.support.builds.releases import RELEASES, code_of, environment
 from tests.support.hosts.small_disks import fill, small_disk
@@ -64,6 +65,7 @@ class Nodes:
         shared = SETTINGS.format(count) + "".join(f"[[members]]\n{node}" for node in nodes)
         for name, node in zip(self.names, nodes, strict=True):
             (home / f"{name}.toml").write_text(f'[node]\nengine="{engine}"\n{node}{shared}')
+        permit.issue(home / f"{name}.toml" for name in self.names)
 
     def start(self, name: str, code: Path = ROOT) -> None:
         command = [sys.executable, "-m", "dynamo", "node", "start", "-c", f"{name}.toml"]

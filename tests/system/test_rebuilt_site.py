@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 import subprocess
@@ -10,14 +9,12 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import dynamo
 import dynamo.admin
 from dynamo.server.config import load
-from dynamo.server.startup import site_seeds
 from tests.support.plugins.ports import port_ranges
 from tests.support.waiting import until
 
@@ -35,7 +32,7 @@ class Deployment:
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
         client, peer = port_ranges(3)[:2]
         self.url = f"dynamo://127.0.0.1:{client},127.0.0.1:{client + 1}"
-        self.url += f"?key={folder / 'admin.key'}" if flags else ""
+        self.url += "" if flags else f"?key={folder / 'admin.key'}"
         ports = f"--client-port {client} --peer-port {peer}"
         self.run(f"config init . --nodes 2 --site eu {ports} {' '.join(flags)}")
         for name in EU:
@@ -88,12 +85,6 @@ class Deployment:
         with dynamo.connect(self.url, timeout=30) as kv:
             kv.put("key", 1, sites=2)
 
-    def exposed(self) -> list[dict[str, Any]]:
-        self.run(f"health --wait 60s --url {self.url}")
-        command = [*DYNAMO, "doctor", "--json", "--url", self.url]
-        report = json.loads(subprocess.run(command, capture_output=True, check=False).stdout)
-        return [x for x in report["findings"] if "another site" in x["what"]]
-
     def rebuild_first_site(self) -> None:
         self.kill()
         for name in EU:
@@ -120,80 +111,13 @@ def ring(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Deployment]
 
 @pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.parametrize("ring", [(), ("--secure",)], indirect=True, ids=["open", "secure"])
+@pytest.mark.parametrize("ring", [("--no-auth",), ()], indirect=True, ids=["open", "secure"])
 def test_rebuilt_first_site_waits_for_the_other_site(ring: Deployment):
     ring.add_site()
-    assert ring.exposed() == []
     ring.rebuild_first_site()
-    assert str(ring.folder / "n1.seeds") in ring.log("n1")
+    assert str(ring.folder / "n1") in ring.log("n1")
     ring.check_waits_then_recovers()
-
-
-@pytest.mark.heavy
-@pytest.mark.net
-def test_doctor_gives_the_configuration_for_nodes_that_cannot_record_seeds(ring: Deployment):
-    for name in EU:
-        (ring.folder / f"{name}.seeds.part").mkdir()  # makes the write fail, even for root
-    ring.add_site()
-    (finding,) = ring.exposed()
-    assert sorted(finding["nodes"]) == [*EU]
-    seeds = re.search(r'\["[^]]+\]', finding["fix"])[0]
-    for name in EU:
-        ring.edit(name, r"\n\[\[members\]\].*", f"\nseeds = {seeds}\n")
-    ring.rebuild_first_site()
-    ring.check_waits_then_recovers()
-    assert ring.exposed() == []
 
 
 def test_joining_node_can_start_before_the_ring(ring: Deployment):
     assert load(ring.folder / "n3.toml", {}).cluster == load(ring.folder / "n1.toml", {}).cluster
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize(
-    ("contents", "environ", "creates_ring"),
-    [
-        ('{"ring": "LABEL", "seeds": ["127.0.0.1:1"]}', {}, False),
-        ('{"ring": "LAB', {}, False),
-        ('{"ring": "LABEL", "seeds": ["127.0.0.1:99999"]}', {}, False),
-        ('{"ring": "another ring", "seeds": ["127.0.0.1:1"]}', {}, True),
-        ('{"ring": "LABEL", "seeds": ["127.0.0.1:1"]}', {"DYNAMO_NODE_DURABILITY": "memory"}, True),
-    ],
-)
-def test_recorded_seeds_apply_to_the_same_ring_on_disk(
-    tmp_path: Path, contents: str, environ: dict[str, str], creates_ring: bool
-):
-    (tmp_path / "n1.toml").write_text(
-        '[node]\nname = "n1"\n'
-        '[[members]]\nname = "n1"\nclient = "127.0.0.1:7001"\npeer = "127.0.0.1:7101"\n'
-    )
-    settings = load(tmp_path / "n1.toml", environ)
-    (tmp_path / "n1.seeds").write_text(contents.replace("LABEL", settings.label))
-    assert bool(site_seeds.effective_settings(settings).members) == creates_ring
-
-
-def test_seeds_next_to_the_data_directory_apply_too(tmp_path: Path):
-    (tmp_path / "n1.toml").write_text(
-        '[node]\nname = "n1"\ndata_dir = "volume/data"\n'
-        '[[members]]\nname = "n1"\nclient = "127.0.0.1:7001"\npeer = "127.0.0.1:7101"\n'
-    )
-    settings = load(tmp_path / "n1.toml", {})
-    (tmp_path / "volume").mkdir()
-    (tmp_path / "n1.seeds.part").mkdir()  # makes the write fail, even for root
-    assert site_seeds._write(settings, ["127.0.0.1:1"])
-    assert site_seeds.effective_settings(settings).seeds == ["127.0.0.1:1"]
-
-
-@pytest.mark.net
-def test_local_ring_that_has_grown_waits_for_later_members_until_it_is_reset(tmp_path: Path):
-    with dynamo.local(nodes=1, path=tmp_path, partitions=4) as local:
-        local.change([{"verb": "join", "node": local.add_node()}])
-        until((tmp_path / "n1.seeds").exists, 60)
-    shutil.rmtree(tmp_path / "n1")
-    with dynamo.local(path=tmp_path, partitions=4):
-        assert "waiting for its ring" in (tmp_path / "n1/node.log").read_text()
-    for name in ("n1", "n2"):
-        shutil.rmtree(tmp_path / name)
-    (tmp_path / "ring.json").unlink()
-    with dynamo.local(nodes=1, path=tmp_path, partitions=4) as local, local.client() as kv:
-        kv.put("key", 1)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from dynamo.admin import suggest
@@ -38,15 +40,12 @@ def bootstrap(shell: Shell, config: Path) -> int:
     if len(settings.founders) > 1:
         awaited += f", which needs {join_words(settings.founders)} to be running"
     refusal.unlink(missing_ok=True)
-    try:
-        request.touch()
+    with _holding(request):
         if not _wait(shell, deadline, awaited, lambda: not request.exists()):
             raise Unfinished(
                 f"gave up after {duration_text(timeout_s)} of waiting for {awaited}",
                 hint="See the node's log, and repeat this command",
             )
-    finally:
-        request.unlink(missing_ok=True)
     if refusal.exists():
         refusal.unlink(missing_ok=True)
         raise Refused(
@@ -56,6 +55,19 @@ def bootstrap(shell: Shell, config: Path) -> int:
         )
     text = f"{name} has created the ring. Next: {suggest.command('health', wait='2m')}"
     return _print_result(shell, name, True, text)
+
+
+@contextmanager
+def _holding(request: Path) -> Iterator[None]:
+    """Create and lock the request's file, and delete it afterwards."""
+    request.unlink(missing_ok=True)
+    with request.open("xb") as file:
+        try:
+            os.fchmod(file.fileno(), 0o644)  # the node may run as another user
+            fcntl.flock(file, fcntl.LOCK_EX)
+            yield
+        finally:
+            request.unlink(missing_ok=True)
 
 
 def _check_is_initial(settings: Settings) -> None:

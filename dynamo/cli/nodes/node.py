@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from dynamo.cli.common.platforms import require_posix
 from dynamo.cli.common.shared import NO_RING, Shell, command, group
 
 CONFIG = click.option(
@@ -109,6 +110,7 @@ def bootstrap(shell: Shell, config: Path) -> int:
 
     Never run it automatically. If the nodes' disks are not mounted, it creates a second ring.
     """
+    require_posix("dynamo node bootstrap")
     from dynamo.cli.nodes.bootstrapping import bootstrap as run
 
     return run(shell, config)

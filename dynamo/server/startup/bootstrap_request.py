@@ -3,28 +3,26 @@
 The command creates REQUEST_FILE in the data directory of a running node. That proves the operator's
 access without an access key, and works where configuration files are read-only or absent. The node
 deletes the file once it has created the ring. If it finds a ring instead, it renames the file to
-REFUSED_FILE.
+REFUSED_FILE. A request counts only while the command holds its lock, so a file that a killed
+command has left cannot create a ring later.
 """
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 from pathlib import Path
 from shlex import quote
 
 from dynamo.core.cluster.bootstrap import NewRing
 from dynamo.core.node import Node
-from dynamo.osutil.fsync import sync
+from dynamo.osutil.fsync import try_lock
 from dynamo.server.config import DEFAULT_FILE, Settings
 from dynamo.server.startup import permit
-
-log = logging.getLogger("dynamo.server")
 
 REQUEST_FILE, REFUSED_FILE = "bootstrap", "bootstrap.refused"
 
 
-def bootstrap_command(config: Path) -> str:
+def _bootstrap_command(config: Path) -> str:
     """Return the command that creates a ring through the node of a configuration file."""
     if config == DEFAULT_FILE and not config.exists():
         return "dynamo node bootstrap"
@@ -39,13 +37,9 @@ def _awaited(settings: Settings, config: Path) -> str:
         "reconnect another member. If every member has lost its data, stop them and run `dynamo "
         "restore` (see `dynamo docs disaster-recovery`)"
     )
-    if _is_initial(settings):
-        text += f". To start a new, empty ring, run `{bootstrap_command(config)}` for one member"
-    return text
-
-
-def _is_initial(settings: Settings) -> bool:
-    return bool(settings.members) or settings.name in settings.founders
+    if settings.members or settings.name in settings.founders:
+        return f"{text}. For a new, empty ring, run `{_bootstrap_command(config)}` on one member"
+    return f"{text}. For a new, empty ring, see `dynamo docs disaster-recovery#reset-a-ring`"
 
 
 class BootstrapRequests:
@@ -61,8 +55,6 @@ class BootstrapRequests:
         elif not node.cluster.is_complete:
             self._bootstrap.awaited = awaited = _awaited(settings, config)
             node.cluster.wait_for(awaited)
-            if _is_initial(settings):
-                log.warning(f"waiting for {awaited}")
 
     def poll(self) -> None:
         """Call this between steps, when the store is synced."""
@@ -72,7 +64,7 @@ class BootstrapRequests:
         if self._node.cluster.confirmed and not self._has_marked_permits:
             self._has_marked_permits = True
             permit.mark_used(settings, self._config, ring)
-        if not self._file.exists():
+        if not self._is_requested():
             bootstrap.request = None
         elif ring is None:
             bootstrap.request = NewRing(settings.members, settings.ring_keys)
@@ -80,10 +72,14 @@ class BootstrapRequests:
             self._finish(has_created=bootstrap.request is not None and bootstrap.is_creator)
             bootstrap.request = None
 
+    def _is_requested(self) -> bool:
+        with suppress(OSError), self._file.open("rb") as file:
+            return not try_lock(file.fileno())
+        return False
+
     def _finish(self, has_created: bool) -> None:
-        with suppress(FileNotFoundError):  # the command has withdrawn its request
+        with suppress(OSError):  # the command has withdrawn its request, or will time out
             if has_created:
                 self._file.unlink()
             else:
                 self._file.replace(self._file.with_name(REFUSED_FILE))
-        sync(self._file.parent)

@@ -59,7 +59,7 @@ class Exemption(Enum):
         "`dynamo quarantine --restore` restores it."
     )
     OVERLOAD = "| requests in flight per node | 20,000 | `Overloaded` |"
-    RECREATED_RING = "Initial members that lose their disks together create the original ring again"
+    RECREATED_RING = "Initial members in memory create their ring again at every start."
     REPLACED_ON_REMOVED_NODE = (
         "A write that only a removed node had cannot be restored if a resent put replaced it "
         "there, and the ring has that put too. The values that the write had replaced stay visible."

@@ -67,9 +67,9 @@ class LwwChecker(Checker):
                 self._properties_missing_ms = self.world.now_ms
 
     def excuses(self, begun_ms: int) -> bool:
-        """Whether a request begun at `begun_ms` may have reached a node without the properties."""
+        """Whether a request begun at `begun_ms` may have reached a recreated ring."""
         self.look()
-        return self._properties_missing_ms >= begun_ms
+        return self.world.census.is_recreatable and self._properties_missing_ms >= begun_ms
 
     def read(
         self, key: bytes, values: list[Any], begun_ms: int, strict: bool, scope: Scope = LOCAL

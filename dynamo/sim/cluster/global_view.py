@@ -72,7 +72,7 @@ class GlobalView:
         self.wishes: dict[str, DesiredStatus] = {}
         self.lost_partitions: set[int] = set()  # all their replicas were removed at some time
         self.permits = set(names)  # the hosts that may create the ring, as in `server.permit`
-        # Initial members need no permit, as in memory and in a ring of release 0.10.0.
+        # Initial members need no permit, as in memory.
         self.is_recreatable = False
         self.n_min = self.n_max = config.n  # the replication factors that the run may request
 

@@ -69,6 +69,9 @@ class Draw:
     wall_spread_ms: int = WALL_SPREAD_MS  # how far each wall clock is off, at most
     wrong_clock: tuple[tuple[str, int], ...] = ()  # a host, and the error of its wall clock
     stretches: tuple[Stretch, ...] = ()  # bursts of puts before the load; see `calm_stretches`
+    interrupts_first_start: bool = False  # see `empty_starts`
+    unmounts: bool = False  # see `empty_starts`
+    is_recreatable: bool = False  # initial members need no permit, as in memory
 
     @property
     def names(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""A node with an empty disk and an edited [[members]] list does not change a ring's replicas."""
+"""A node in memory with an edited [[members]] list does not change a running ring's replicas."""
 
 from __future__ import annotations
 
@@ -66,23 +66,6 @@ def test_a_new_node_that_lists_itself_as_an_initial_member_gets_no_replicas():
     before = manual_ring.tables()
     manual_ring.edit("added")
     manual_ring.launch("n6")
-    assert manual_ring.tables() == before
-
-
-def test_a_restart_with_the_edit_protects_the_ring_from_nodes_that_form_another():
-    manual_ring = EditedManualRing()
-    before = manual_ring.tables()
-    manual_ring.edit("zone")
-    manual_ring.restart("n5")
-    for name in ("n3", "n4", "n5"):
-        manual_ring.stores[name].commit()
-        manual_ring.kill(name)
-    manual_ring.restart("n1", "n2", is_empty=True)
-    assert manual_ring.nodes["n1"].cluster.confirmed
-    assert manual_ring.tables() != before
-    for name in ("n3", "n4", "n5"):
-        manual_ring.start(name)
-    manual_ring.run(300)
     assert manual_ring.tables() == before
 
 

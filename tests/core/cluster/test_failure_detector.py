@@ -18,7 +18,6 @@ from dynamo.core.cluster.failure_detector import (
     UP,
     FailureDetector,
 )
-from dynamo.core.cluster.ring import DONE, OwnershipTable
 from tests.support.fakes.failure_detector import CONFIG, fast_detector
 from tests.support.rings.manual.base import ManualRing
 
@@ -140,12 +139,7 @@ def test_configured_member_list_does_not_change_an_existing_ring():
     manual_ring.kill("n1")
     manual_ring.members.append(manual_ring.members[0]._replace(name="n4"))
     node = manual_ring.start("n1")
-    # Only the records that the new list would compute differently are reissued in a later phase.
-    edited = OwnershipTable(manual_ring.members, node.table.n, len(ownerships))
-    assert node.table.ownerships == [
-        held if {*held.current} == {*edited.owners(partition)} else held._replace(phase=DONE)
-        for partition, held in enumerate(ownerships)
-    ]
+    assert node.table.ownerships == ownerships
     assert node.table.names == ("n1", "n2", "n3")
 
 

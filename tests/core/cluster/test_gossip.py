@@ -127,6 +127,29 @@ def test_two_empty_members_do_not_confirm_each_other():
     assert not some.cluster("n9").confirmed
 
 
+@pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
+def test_an_empty_member_with_an_incomplete_state_confirms_no_other(restarts):
+    """G5: it has every status and the whole table, but its peer failed before sending the rest."""
+    some = GossipManualRing()
+    source = some.cluster("n3")
+    source.change("p/" + b"cache".hex(), it.NO_PROPERTIES._replace(ver=1))
+    keys = [key for bucket in source.bucket_hashes() for key in source.keys_in(bucket)]
+    received = [(key, source.item(key)) for key in keys if key[0] in "wr"]
+    some.isolate("n3")
+    for name in "n1", "n2":
+        some.kill(name)
+        some.wipe(name)
+    some.start("n1", founders=()).cluster.merge_all(received)
+    if restarts:
+        some.stores["n1"].commit()
+        some.kill("n1")
+        some.start("n1", founders=())
+    some.start("n2", founders=(), seeds=["n1"], run=3000)
+    assert some.cluster("n2").knows_all_partitions
+    assert not some.cluster("n1").confirmed
+    assert not some.cluster("n2").confirmed
+
+
 def test_two_empty_members_that_know_only_the_ownership_do_not_confirm_each_other():
     """G5: the driver of a move has sent them its records. They lack every status and site."""
     some = GossipManualRing()
