@@ -1,6 +1,7 @@
 # A ring of three nodes, or five with `--profile five`. See docs/operating/containers.md.
 #
-#     docker compose -f dynamo/deploy/compose.yaml up --detach --wait
+#     docker compose -f dynamo/deploy/compose.yaml up --detach
+#     docker compose -f dynamo/deploy/compose.yaml exec dynamo-0 dynamo node bootstrap  # once
 #
 # Each node is a service, because the replicas of one service would share a volume.
 name: dynamo
@@ -25,7 +26,7 @@ x-node: &node
   command: [dynamo, node, start]
   environment:
     DYNAMO_CLUSTER_SEEDS: dynamo
-    # After adding a second site, remove this and add that site to the seeds.
+    # The founders are dynamo-0 to dynamo-2. Do not change this when scaling.
     DYNAMO_CLUSTER_BOOTSTRAP_EXPECT: "3"
     DYNAMO_CLUSTER_SECRET_FILE: /etc/dynamo/cluster.secret
     DYNAMO_NODE_KEY_FILE: /etc/dynamo/nodes.key

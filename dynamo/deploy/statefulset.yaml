@@ -3,6 +3,7 @@
 #     dynamo keys init secrets
 #     kubectl create secret generic dynamo --from-file=secrets
 #     kubectl apply -f dynamo/deploy/statefulset.yaml
+#     kubectl exec dynamo-0 -- dynamo node bootstrap    # only once, when the pod is running
 #     sh dynamo/deploy/rollout.sh    # after each later change
 #
 # backup.yaml adds a nightly backup, and gateway.yaml serves HTTP and Redis clients.
@@ -83,7 +84,6 @@ spec:
           env:
             - {name: DYNAMO_CLUSTER_SEEDS, value: dynamo-peers}
             # The founders are dynamo-0 to dynamo-2. Do not change this when scaling.
-            # After adding a second site, remove it and add that site to the seeds.
             - {name: DYNAMO_CLUSTER_BOOTSTRAP_EXPECT, value: "3"}
             - {name: DYNAMO_CLUSTER_SECRET_FILE, value: /etc/dynamo/cluster.secret}
             - {name: DYNAMO_NODE_KEY_FILE, value: /etc/dynamo/nodes.key}

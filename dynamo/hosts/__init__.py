@@ -3,7 +3,8 @@
 A run observes the hosts and the ring, decides on its steps, and then performs them.
 
     model          what is observed, the steps of a run, and the paths on a host
-    plan_start     the decisions of `start` and `add`. Like the next two, they are pure functions
+    plan_start     the decisions of `start` and `add`. Like the next three, they are pure functions
+    plan_permits   whether a start creates its ring
     plan_restore   the decisions of `restore`
     plan_rolling   the decisions of `restart`, `upgrade` and `downgrade`
     releases       the order of releases
@@ -15,9 +16,10 @@ A run observes the hosts and the ring, decides on its steps, and then performs t
     node_files     reads a node's files on the workstation
     ring           the checks and backups that a run requests from the ring
     run            what all runs share: options, output and the loop over the steps
+    permits        finds and deletes a ring's permits
     starting       performs `start`, `add` and `restore`
     rolling        performs `restart`, `upgrade` and `downgrade`
 
 A host may have another release, or a broken installation. Commands for a host therefore use only
-the shell, GNU coreutils, util-linux, tar, systemd, pip, and commands that 0.10.0 has.
+the shell, bash, GNU coreutils, util-linux, tar, systemd, pip, and commands that 0.10.0 has.
 """

@@ -10,10 +10,21 @@ import tarfile
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from shlex import quote
 from typing import IO
 
 from dynamo.admin.progress import ProgressCallback, start_step
-from dynamo.hosts.model import RESTORING, STATE, UNFINISHED, UNITS, VENV, HostError, NodeFiles
+from dynamo.hosts.model import (
+    RESTORING,
+    STARTED_RINGS,
+    STATE,
+    UNFINISHED,
+    UNITS,
+    VENV,
+    HostError,
+    NodeFiles,
+    permit_name,
+)
 from dynamo.hosts.plan_start import is_on_other_disk
 from dynamo.hosts.ssh import Connection, Result, WriteInput
 
@@ -92,24 +103,35 @@ def copy_files(
     return {path: change for change, _, path in lines if change in ("created", "replaced")}
 
 
-def start_node(connection: Connection, name: str, created: Sequence[str]) -> None:
-    """Start a node, and then enable its unit.
+def start_node(connection: Connection, node: NodeFiles, created: Sequence[str]) -> None:
+    """Start a node, record its ring, and then enable its unit.
 
     If a unit that was not enabled fails, it is stopped, and the files and empty directories in
-    `created` are removed, because the host may be the wrong one.
+    `created` are removed, because the host may be the wrong one. An unused permit stays if the node
+    has written files, to show that these are not those of a ring.
     """
-    unit = f"dynamo@{name}"
+    unit, ring, permit = f"dynamo@{node.name}", quote(node.ring.id), permit_name(node.name)
     script = f"""{UNINTERRUPTED}
-        if systemctl start {unit}; then systemctl enable --quiet {unit}; exit; fi
+        if systemctl start {unit}; then
+            grep -qsxF -e {ring} {STARTED_RINGS} || echo {ring} >> {STARTED_RINGS}
+            sync {STARTED_RINGS}; systemctl enable --quiet {unit}; exit
+        fi
         if [ ! -L {UNITS}/multi-user.target.wants/{unit}.service ]; then
             systemctl stop {unit}
-            for path in {" ".join(created)}; do rm -df $path 2> /dev/null || true; done
+            for path in {" ".join(created)}; do
+                if [ $path != {STATE}/{permit} ] || [ -z "$(ls -A {node.data_dir} 2> /dev/null)" ]
+                then rm -df $path 2> /dev/null || true; fi
+            done
             systemctl daemon-reload
         fi
         exit 1
     """
     if (result := connection.attempt(script)).code:
-        raise _start_failure(connection, [name], result)
+        raise _start_failure(connection, [node.name], result)
+
+
+def delete_permit(connection: Connection, name: str) -> None:
+    connection.run(f"rm -f {STATE}/{permit_name(name)}; sync {STATE}")
 
 
 def stop_node(connection: Connection, name: str) -> None:

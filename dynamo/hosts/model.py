@@ -6,11 +6,14 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from pathlib import Path
 from typing import NamedTuple
 
 from dynamo.admin.errors import Refused
 from dynamo.client.errors import DynamoError
 from dynamo.core.base.reports import ErrorCode
+from dynamo.core.cluster.ring import Member as InitialMember
+from dynamo.server.startup.permit import permit_file
 
 # The paths on a host, as in `dynamo docs deploy`.
 STATE = "/var/lib/dynamo"
@@ -19,6 +22,8 @@ UNITS = "/etc/systemd/system"
 PACKAGES = f"{VENV}/lib/python3*/site-packages"  # a pattern for the shell
 # Names the action that has stopped the host's nodes, until they are back in a healthy ring.
 UNFINISHED = "/var/lib/dynamo-unfinished"
+# Lists the rings whose nodes have started. It is outside STATE, which may be an unmounted volume.
+STARTED_RINGS = "/var/lib/dynamo-rings"
 # STATE/NODE with this suffix identifies a backup, until its restore has started every node.
 RESTORING = ".restoring"
 
@@ -40,6 +45,11 @@ class HostRefused(Refused):
         self, message: str, *, hint: str | None = None, code: ErrorCode = "wrong_state"
     ) -> None:
         super().__init__(message, hint=hint, code=code)
+
+
+def permit_name(node: str) -> str:
+    """Return the name that a node's permit has in STATE."""
+    return permit_file(Path(f"{node}.toml")).name
 
 
 def check_plain(*words: str) -> None:
@@ -66,6 +76,7 @@ class DataDirectory(NamedTuple):
     exists: bool = False
     has_disk: bool = True  # its parent exists, and is not on the root file system
     has_data: bool = False
+    has_peers: bool = False  # the node has recorded other members of its ring
     restored_run: str | None = None  # the run of its backup, if it was restored
     has_run: bool = False  # the node has opened it since it was restored
 
@@ -78,6 +89,7 @@ class NodeState:
     data: DataDirectory
     unit: str = "inactive"  # or "active", "activating" or "deactivating"
     has_config: bool = False
+    has_permit: bool = False
     fixed_settings: Mapping[str, object] = field(default_factory=dict)  # as in its file
     data_dir: str = ""  # as in its file
     peers: tuple[str, ...] = ()  # the peer addresses in its file, including its own
@@ -103,6 +115,7 @@ class HostState:
     running: tuple[str, ...] = ()  # all nodes whose units are active
     is_prepared: bool = True  # it has dynamo and the unit
     unfinished: str = ""  # the contents of UNFINISHED
+    started_rings: tuple[str, ...] = ()  # the ids in STARTED_RINGS
     packages: Mapping[str, str] = field(default_factory=dict)  # versions by normalized name
     wheel_checksum: str = ""  # of the installed wheel, if pip has recorded it
     login: str = ""  # the destination for `ssh`
@@ -150,6 +163,9 @@ class NodeFiles:
     public_key: str = ""
     fixed_settings: Mapping[str, object] = field(default_factory=dict)  # as written in the file
     effective_settings: Mapping[str, object] = field(default_factory=dict)  # with the environment
+    is_durable: bool = True
+    members: tuple[InitialMember, ...] = ()  # as in [[members]]
+    permit: bytes = b""
 
 
 class Placement(NamedTuple):
@@ -173,6 +189,7 @@ class Kind(StrEnum):
     BACK_UP = "back up"
     ADMIT = "admit key"
     COPY_FILES = "copy files"
+    DELETE_PERMITS = "delete permits"
     RESTORE = "restore"
     START = "start"
     RESTART = "restart"

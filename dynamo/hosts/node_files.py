@@ -16,6 +16,7 @@ from dynamo.net.key_files import KeyPair
 from dynamo.osutil.textfile import decode_text, read_text
 from dynamo.server.config import ClusterSection, ConfigError, identity_of, load
 from dynamo.server.security.keyring import RingSecret
+from dynamo.server.startup.permit import permit_file
 
 # The settings in [cluster] in which a node must agree with the running ring.
 FIXED = ("name", "partitions", "r", "w", "first_site")
@@ -48,6 +49,10 @@ class ConfigText:
         defaults = ClusterSection()
         names = FIXED if self._sections else ()
         return {name: self.get("cluster", name, getattr(defaults, name)) for name in names}
+
+    @property
+    def is_durable(self) -> bool:
+        return bool(self.get("node", "durability", "") != "memory")
 
     @property
     def peers(self) -> tuple[str, ...]:
@@ -103,6 +108,7 @@ def read_node_files(file: Path, advice: str | None = None) -> NodeFiles:
     config = _DIRECTORY_OF_SECRET.sub(r"\1", text).encode()
     data_dir = ConfigText(config).path("node", "data_dir", settings.name)
     check_plain(settings.name, settings.client.host, key.name, secret.name, data_dir)
+    permit = permit_file(file)
     effective = {name: getattr(settings.config, name) for name in ("partitions", "r", "w")}
     return NodeFiles(
         source=str(file),
@@ -118,4 +124,7 @@ def read_node_files(file: Path, advice: str | None = None) -> NodeFiles:
         public_key=settings.key.public,
         fixed_settings=ConfigText(config).fixed_settings,
         effective_settings=effective | {"name": settings.cluster.name},
+        is_durable=ConfigText(config).is_durable,
+        members=tuple(settings.members),
+        permit=permit.read_bytes() if permit.exists() else b"",
     )

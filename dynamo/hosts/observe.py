@@ -14,6 +14,7 @@ from packaging.utils import canonicalize_name
 from dynamo.hosts.model import (
     PACKAGES,
     RESTORING,
+    STARTED_RINGS,
     STATE,
     UNFINISHED,
     UNITS,
@@ -23,16 +24,20 @@ from dynamo.hosts.model import (
     NodeFiles,
     NodeState,
     Placement,
+    permit_name,
 )
 from dynamo.hosts.node_files import ConfigText, ring_identity
 from dynamo.hosts.ssh import Connection
 from dynamo.server.backups.manifest import RESTORED
+from dynamo.server.disk.rebuild import PEERS_FILE
 
 LABEL = "dynamo-fact"  # a login script may print other lines
 UNIT_STATES = "active,activating,deactivating"
+PROBE_S = 3
 HOST_FACTS = {
     "prepared": f"test -x {VENV}/bin/dynamo && test -f {UNITS}/dynamo@.service && echo yes",
     "unfinished": f"cat {UNFINISHED}",
+    "rings": f"cat {STARTED_RINGS}",
     "packages": f"ls -d {PACKAGES}/*.dist-info",
     "origin": f"cat {PACKAGES}/dynamo*.dist-info/direct_url.json",
 }
@@ -46,6 +51,13 @@ def observe_host(connection: Connection, names: Sequence[str]) -> HostState:
 def observe_placement(connection: Connection, files: NodeFiles) -> Placement:
     """Return the state of a host, with the data directory that these files configure."""
     return Placement(files, _observe(connection, {files.name: files}))
+
+
+def is_any_listening(connection: Connection, addresses: Sequence[str]) -> bool:
+    """Whether a host receives the first byte of ZeroMQ's greeting from one of these addresses."""
+    read = quote('od -An -tx1 -N1 < "/dev/tcp/${0%:*}/${0##*:}"')
+    probes = [f"timeout {PROBE_S} bash -c {read} {quote(address)} &" for address in addresses]
+    return b"ff" in _read(connection, {"bytes": " ".join([*probes, "wait"])})["bytes"].split()
 
 
 def _observe(connection: Connection, nodes: Mapping[str, NodeFiles | None]) -> HostState:
@@ -74,6 +86,7 @@ def _observe(connection: Connection, nodes: Mapping[str, NodeFiles | None]) -> H
         running=tuple(name for name, state in units.items() if state == "active"),
         is_prepared=bool(facts["prepared"]),
         unfinished=facts["unfinished"].decode().strip(),
+        started_rings=tuple(facts["rings"].decode().split()),
         packages={canonicalize_name(name): version for name, version in packages},
         wheel_checksum=checksum[1] if checksum else "",
         login=connection.login,
@@ -98,9 +111,11 @@ def _observe_node(
         "secret": f"cat {quote(secret)}",
         "times": f"date +%s; stat -L -c %Z {watched}",
         "restoring": f"cat {quote(f'{STATE}/{name}{RESTORING}')}",
+        "permit": f"ls {quote(f'{STATE}/{permit_name(name)}')}",
         "exists": f"test -d {data} && echo yes",
         "disk": f'test -d {disk} && test "$(findmnt -no TARGET -T {disk})" != / && echo yes',
         "data": f"ls -A {data} | head -n 1",
+        "peers": f"ls {data}/{PEERS_FILE}",
         "restored": f"cat {data}/{RESTORED}",
         "changed": f"find {data}/ -type f -newer {data}/{RESTORED} | head -n 1; ls {data}/pid",
     }
@@ -113,11 +128,13 @@ def _observe_node(
             exists=bool(facts["exists"]),
             has_disk=bool(facts["disk"]),
             has_data=bool(facts["data"]),
+            has_peers=bool(facts["peers"]),
             restored_run=_restored_run(facts["restored"]),
             has_run=bool(facts["changed"]),
         ),
         unit=unit,
         has_config=own is not None,
+        has_permit=bool(facts["permit"]),
         fixed_settings=config.fixed_settings,
         data_dir=own_data_dir,
         peers=config.peers,

@@ -13,6 +13,7 @@ from dynamo.admin.consequences import Risk
 from dynamo.admin.suggest import unbroken
 from dynamo.client.formatting import join_words
 from dynamo.hosts.model import HostRefused, Kind, NodeState, Placement, Step
+from dynamo.hosts.plan_permits import PermitPlan
 
 EMPTY, RESTORED, STARTED, OTHER_DATA = "empty", "restored", "started", "other data"
 
@@ -48,7 +49,11 @@ def _is_unfinished(nodes: Sequence[NodeState], parts: Mapping[str, BackupPart]) 
     return is_recorded
 
 
-def plan_restore(placements: Sequence[Placement], parts: Mapping[str, BackupPart]) -> RestorePlan:
+def plan_restore(
+    placements: Sequence[Placement],
+    parts: Mapping[str, BackupPart],
+    permits: Sequence[PermitPlan] = (),
+) -> RestorePlan:
     """Return the steps that restore every node before any starts. Raises HostRefused."""
     states = {x.node.name: data_state(x.node, parts[x.node.name]) for x in placements}
     is_unfinished = _is_unfinished([x.node for x in placements], parts)
@@ -60,7 +65,9 @@ def plan_restore(placements: Sequence[Placement], parts: Mapping[str, BackupPart
         return [Step(kind, x.files.host, (x.files.name,)) for x in selected]
 
     stopped = [x for x in placements if not x.node.is_running]
-    steps = steps_for(Kind.CHECK_FILES, stopped) + steps_for(Kind.COPY_FILES, stopped)
+    steps = steps_for(Kind.CHECK_FILES, stopped)
+    steps += [Step(Kind.DELETE_PERMITS, nodes=plan.nodes) for plan in permits]
+    steps += steps_for(Kind.COPY_FILES, stopped)
     steps += steps_for(Kind.RESTORE, [x for x in placements if states[x.node.name] == EMPTY])
     steps += steps_for(Kind.START, placements) + steps_for(Kind.FINISH, placements)
     risk = None

@@ -7,10 +7,12 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from dynamo.admin.consequences import Risk
+from dynamo.admin.suggest import unbroken
 from dynamo.client.formatting import join_words
 from dynamo.core.quorum.levels import quorum
 from dynamo.hosts.model import (
     STATE,
+    VENV,
     HostRefused,
     HostState,
     Kind,
@@ -20,6 +22,7 @@ from dynamo.hosts.model import (
     RingView,
     Step,
 )
+from dynamo.hosts.plan_permits import PermitPlan
 
 SKIP_FILES = "To continue without this check, add --skip files"
 
@@ -156,11 +159,47 @@ def choose_files(
     return FileChoice(contents, untouched, warning)
 
 
-def plan_start(nodes: Sequence[NodeFiles], is_addition: bool, skipped: Sequence[str]) -> list[Step]:
+def must_find_ring(placement: Placement) -> bool:
+    """Whether a node can get its ring only from another node."""
+    files, data = placement.files, placement.node.data
+    is_sole_member = len(files.members) == 1 and data.has_data  # it has no peers to record
+    return files.is_durable and not data.has_peers and not is_sole_member
+
+
+def describe_missing_ring(nodes: Sequence[NodeFiles]) -> Risk:
+    """Explain why started nodes serve nothing, and what an operator can do."""
+    places = join_words([f"{x.name} ({x.host}:{x.data_dir})" for x in nodes])
+    advice = (
+        "If a disk is not mounted, stop its node, mount it, and repeat this command. Otherwise, "
+        "start or reconnect another member. If every member has lost its data, use `dynamo hosts "
+        "restore`"
+    )
+    for files in [x for x in nodes if x.members][:1]:
+        bootstrap = f"{VENV}/bin/dynamo node bootstrap -c {STATE}/{files.name}.toml"
+        advice += (
+            f". For a new, empty ring, run this as root on {files.host}: {unbroken(bootstrap)}"
+        )
+    return Risk(
+        f"{places} joined no ring, and cannot serve yet. An empty node creates a ring only at the "
+        "first start after `dynamo config init`",
+        advice,
+    )
+
+
+def plan_start(
+    nodes: Sequence[NodeFiles],
+    is_addition: bool,
+    skipped: Sequence[str],
+    permits: Sequence[PermitPlan] = (),
+) -> list[Step]:
     """Return the steps of `start` or `add`. No host changes until all have been checked."""
     steps = [Step(Kind.CHECK_FILES, files.host, (files.name,)) for files in nodes]
     if is_addition and "health" not in skipped:
         steps.append(Step(Kind.CHECK_HEALTH))
     kinds = [Kind.ADMIT] if is_addition else []
     kinds += [Kind.COPY_FILES, Kind.START]
-    return steps + [Step(kind, files.host, (files.name,)) for files in nodes for kind in kinds]
+    starts = {x.name: [Step(kind, x.host, (x.name,)) for kind in kinds] for x in nodes}
+    # A ring's creator starts first, because a repeated run takes any started node for the ring.
+    for plan in permits:
+        steps += [*starts.pop(plan.creator, []), Step(Kind.DELETE_PERMITS, nodes=plan.nodes)]
+    return steps + [step for of_node in starts.values() for step in of_node]

@@ -7,16 +7,29 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from dynamo.admin.consequences import Risk
+from dynamo.admin.progress import wait_until
 from dynamo.client.errors import DynamoError
 from dynamo.hosts import changes, plan_restore, plan_start
-from dynamo.hosts.model import STATE, HostError, HostRefused, Kind, NodeFiles, Placement, Step
+from dynamo.hosts.model import (
+    STATE,
+    HostError,
+    HostRefused,
+    Kind,
+    NodeFiles,
+    Placement,
+    Step,
+    permit_name,
+)
 from dynamo.hosts.node_files import read_node_files
 from dynamo.hosts.observe import observe_placement
+from dynamo.hosts.permits import delete_permits, plan_permits
+from dynamo.hosts.plan_permits import PermitPlan
 from dynamo.hosts.plan_restore import BackupPart
 from dynamo.hosts.ring import verify
 from dynamo.hosts.run import Run
 from dynamo.server.backups.manifest import CONFIG_FILE, MANIFEST, PART, BackupError, read_manifest
 
+RING_WAIT_S, POLL_S = 10.0, 0.3  # for an empty node to find its ring
 START_ADVICE = "Once every node"  # from `dynamo restore`
 WITHOUT_FILES = (
     "Without the original ring's files, see `dynamo docs disaster-recovery#every-machine-is-lost`"
@@ -33,6 +46,7 @@ class _Starter:
         self.placements = {name: self._observe(name) for name in self._files}
         self._choices: dict[str, plan_start.FileChoice] = {}
         self._changed: dict[str, dict[str, str]] = {}  # the results of `copy_files`, by node
+        self.permits: list[PermitPlan] = []
 
     def handlers(self) -> dict[Kind, Callable[[Step], None]]:
         return {
@@ -41,6 +55,7 @@ class _Starter:
             Kind.ADMIT: self._admit,
             Kind.COPY_FILES: self._copy_files,
             Kind.START: self._start,
+            Kind.DELETE_PERMITS: self._delete_permits,
         }
 
     def _observe(self, name: str) -> Placement:
@@ -82,10 +97,25 @@ class _Starter:
         self._say(f"Copying the files of {name} to {step.host}.")
         choice = self._choices[name]
         contents = {x: data for x, data in choice.contents.items() if x not in choice.untouched}
-        self._changed[name] = changes.copy_files(connection, self._files[name], contents)
+        if self._gets_permit(files := self._files[name]):
+            contents = {permit_name(name): files.permit} | contents  # the order matters
+        self._changed[name] = changes.copy_files(connection, files, contents)
         for path, change in self._changed[name].items():
             if change == "replaced":
                 self._say(f"{step.host}: the previous {Path(path).name} is kept in {STATE}.")
+
+    def _gets_permit(self, files: NodeFiles) -> bool:
+        if not files.permit or self._run.options.action != "start":
+            return False
+        return not files.is_durable or any(x.creator == files.name for x in self.permits)
+
+    def _delete_permits(self, step: Step) -> None:
+        (plan,) = (x for x in self.permits if x.nodes == step.nodes)
+        delete_permits(self._run, plan)
+        if plan.creator:
+            self._say(f"{plan.creator} has created the ring, and the permits are deleted.")
+        else:
+            self._say("The ring was created earlier, so its remaining permits are deleted.")
 
     def _start(self, step: Step) -> None:
         (name,), connection = step.nodes, self._run.hosts.to(step.host)
@@ -93,7 +123,7 @@ class _Starter:
         # A node that has data keeps its files, also if it does not start.
         is_new = not node.data.has_data and self._run.options.action != "restore"
         created = [path for path, change in changed.items() if change == "created" and is_new]
-        changes.start_node(connection, name, created)
+        changes.start_node(connection, self._files[name], created)
         if self._run.options.action != "restore" and node.restoring:
             changes.finish_restore(connection, step.nodes)
         if not node.is_running:
@@ -122,9 +152,27 @@ def start(run: Run, files: Sequence[Path]) -> None:
         if "files" not in run.options.skipped:
             plan_start.check_against_ring(placement, named_ring if is_own else None)
     distinct = [placement.files for placement in starter.placements.values()]
-    run.perform(
-        plan_start.plan_start(distinct, is_addition, run.options.skipped), starter.handlers()
-    )
+    starter.permits = plan_permits(run, [*starter.placements.values()], named_ring)
+    steps = plan_start.plan_start(distinct, is_addition, run.options.skipped, starter.permits)
+    run.perform(steps, starter.handlers())
+    if not is_addition and not run.options.dry_run:
+        of_new_rings = {name for plan in starter.permits if plan.creator for name in plan.nodes}
+        _warn_without_ring(
+            run, [x for name, x in starter.placements.items() if name not in of_new_rings]
+        )
+
+
+def _warn_without_ring(run: Run, placements: Sequence[Placement]) -> None:
+    """Warn of started nodes that find no ring, and therefore serve nothing."""
+    waiting = [x.files for x in placements if plan_start.must_find_ring(x)]
+
+    def have_found_ring() -> bool:
+        observed = [observe_placement(run.hosts.to(x.host), x) for x in waiting]
+        waiting[:] = [x.files for x in observed if not x.node.data.has_peers]
+        return not waiting
+
+    if not wait_until(have_found_ring, RING_WAIT_S, POLL_S):
+        run.reporter.warn(plan_start.describe_missing_ring(waiting))
 
 
 class _Restorer(_Starter):
@@ -191,7 +239,9 @@ def restore(run: Run, backup: Path, directory: Path) -> None:
     nodes = [_files_of(name, backup, directory) for name in parts]
     run.lock(sorted({files.host for files in nodes}))
     restorer = _Restorer(run, nodes, backup, parts)
-    plan = plan_restore.plan_restore([*restorer.placements.values()], parts)
+    placements = [*restorer.placements.values()]
+    restorer.permits = plan_permits(run, placements, None)
+    plan = plan_restore.plan_restore(placements, parts, restorer.permits)
     for name in plan.restored:
         run.reporter.say(f"{name} is already restored from this backup.")
     if plan.risk:

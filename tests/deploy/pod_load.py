@@ -19,6 +19,10 @@ def passes(pods: Pods, pod: str, probe: str) -> bool:
     return not pods.execute(OPERATOR, sys.executable, "-c", code).returncode
 
 
+def create_ring(pods: Pods) -> None:
+    pods.dynamo("node bootstrap", pod=FOUNDERS[0])
+
+
 def start_load(pods: Pods) -> None:
     pods.spawn(OPERATOR, sys.executable, "-m", "tests.support.applications.checked_load")
     await_writes(pods)

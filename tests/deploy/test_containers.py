@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from tests.deploy.pod_load import (
     EXTRA,
     FOUNDERS,
     await_writes,
+    create_ring,
     passes,
     scale,
     start_load,
@@ -21,6 +23,7 @@ from tests.deploy.pod_load import (
 from tests.support.docs.pages import DOCS
 from tests.support.docs.procedures import steps
 from tests.support.hosts.pods import (
+    Manifest,
     Pods,
     compose,
     health_check,
@@ -46,11 +49,12 @@ def test_the_statefulset_survives_rescheduling_and_scaling(
     manifest.environment["DYNAMO_CLUSTER_PARTITIONS"] = str(partitions)
     with running(tmp_path, manifest) as pods:
         pods.start("dynamo-2", "dynamo-0")
-        pods.wait(lambda: "for dynamo-1 to bootstrap" in pods.log("dynamo-0"))
         pods.wait(lambda: passes(pods, "dynamo-0", "livenessProbe"))
+        assert "dynamo-1" in pods.dynamo("node bootstrap --timeout 3s", code=7, pod="dynamo-0")
         assert not passes(pods, "dynamo-0", "readinessProbe")
         assert "is waiting for" in pods.dynamo("status --timeout 10s", code=3)
         pods.start("dynamo-1")
+        create_ring(pods)
         assert pods.healthy() == pods.addresses
         pods.wait(lambda: passes(pods, "dynamo-0", "readinessProbe"))
         nodes = json.loads(pods.dynamo("status --json --timeout 10s"))["nodes"]
@@ -96,6 +100,38 @@ def test_the_statefulset_survives_rescheduling_and_scaling(
         pods.wait(lambda: "data directory of a former member" in pods.log("dynamo-3"))
 
 
+@pytest.mark.parametrize("manifest", [compose, statefulset])
+def test_founders_with_empty_volumes_serve_nothing_until_the_volumes_return(
+    tmp_path: Path, manifest: Callable[[], Manifest]
+) -> None:
+    settings = manifest()
+    settings.environment["DYNAMO_CLUSTER_PARTITIONS"] = "16"
+    with running(tmp_path, settings) as pods:
+        pods.start(*FOUNDERS)
+        create_ring(pods)
+        pods.healthy()
+        pods.dynamo("put tea green --timeout 10s")
+        assert "already_exists" in pods.dynamo("node bootstrap --json", code=8, pod="dynamo-1")
+
+        pods.stop(*FOUNDERS)
+        for pod in FOUNDERS:
+            pods.data(pod).rename(tmp_path / f"{pod}.volume")
+        pods.start(*FOUNDERS)
+        pods.wait(lambda: all((pods.data(pod) / "pid").exists() for pod in FOUNDERS))
+        report = " ".join(pods.dynamo("health --wait 10s", code=5).split())
+        for text in ("/var/lib/dynamo/data", "dynamo restore", "dynamo node bootstrap"):
+            assert text in report
+        assert pods.execute("dynamo-0", *health_check()).returncode
+
+        pods.stop(*FOUNDERS)
+        for pod in FOUNDERS:
+            shutil.rmtree(pods.data(pod))
+            (tmp_path / f"{pod}.volume").rename(pods.data(pod))
+        pods.start(*FOUNDERS)
+        pods.healthy()
+        assert pods.dynamo("get tea --timeout 10s").strip() == "green"
+
+
 def test_compose_nodes_wait_for_dns_and_follow_new_addresses_while_running(tmp_path: Path) -> None:
     with running(tmp_path, compose()) as pods:
         for pod in FOUNDERS:
@@ -105,6 +141,7 @@ def test_compose_nodes_wait_for_dns_and_follow_new_addresses_while_running(tmp_p
             pods.spawn(pod, DYNAMO_NODE_CLIENT=f"{pod}:7001")
         pods.wait(lambda: all("waiting for an address" in pods.log(pod) for pod in FOUNDERS))
         pods.publish()
+        create_ring(pods)
         pods.healthy()
         start_load(pods)
         for pod in FOUNDERS:
@@ -134,11 +171,10 @@ def test_sole_founder_edited_settings_and_a_second_ring(tmp_path: Path) -> None:
     )
     with running(tmp_path, manifest) as pods:
         pods.start("dynamo-0", "dynamo-1")
+        create_ring(pods)
         pods.healthy()
-        assert "only initial member" not in pods.dynamo("doctor --json --timeout 10s", code=5)
         pods.dynamo("cluster join dynamo-1 --timeout 20s")
         pods.dynamo("cluster commit --yes --wait")
-        assert "only initial member" in pods.dynamo("doctor --json --timeout 10s", code=5)
         pods.dynamo("put old 1 --timeout 10s")
 
         pods.stop("dynamo-0", crash=True)
@@ -162,9 +198,8 @@ def test_sole_founder_edited_settings_and_a_second_ring(tmp_path: Path) -> None:
 
         pods.stop("dynamo-0", "dynamo-1", crash=True)
         shutil.rmtree(pods.data("dynamo-0"))
-        for seeds in tmp_path.rglob("dynamo-0.seeds"):  # lost with the volume
-            seeds.unlink()
         pods.start("dynamo-0")
+        create_ring(pods)  # by mistake
         assert list(pods.healthy()) == ["dynamo-0"]
         pods.start("dynamo-1")
         rejoin_original_ring(pods)

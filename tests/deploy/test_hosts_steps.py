@@ -18,7 +18,7 @@ import pytest
 from dynamo.admin.errors import Unhealthy
 from dynamo.cli.main import main
 from dynamo.client.errors import ConnectionFailed
-from dynamo.hosts import lock, ring, rolling, starting
+from dynamo.hosts import changes, lock, permits, ring, rolling, starting
 from dynamo.hosts.model import Member, RingView, SecretIdentity
 from dynamo.hosts.ssh import Connections
 from dynamo.server.security.keyring import new_pair, write_key
@@ -46,7 +46,9 @@ for word; do
         list-units,*@*) ls "$HOST" | sed -n 's/.*service/& loaded active running/p' ;;
         stop,*@*) rm -f "$HOST/$word.service" ;;
         start,*@*) touch "$HOST/$word.service"
-            touch "$HOST/var/lib/dynamo/${{word#*@}}/pid" 2> /dev/null || true ;;
+            data=$HOST/var/lib/dynamo/${{word#*@}}
+            ! test -e "$data.permit" || echo "${{data##*/}}" >> "$HOST/../permitted"
+            touch "$data/pid" 2> /dev/null || true ;;
     esac
 done
 """
@@ -128,6 +130,9 @@ class Workstation:
         patch.setattr(starting, "verify", self.ring.verify)
         patch.setattr(starting, "read_manifest", lambda part: {"run": "abc"})
         patch.setattr(rolling, "START_CHECK_S", 0)
+        patch.setattr(starting, "RING_WAIT_S", 0)
+        patch.setattr(permits, "is_any_listening", lambda connection, peers: self.is_listening)
+        self.is_listening = False
         for name, text in ("dynamo", DYNAMO), ("systemctl", SYSTEMCTL), ("journalctl", ""):
             write_program(
                 folder / "bin" / name, LOG.format(folder=folder) + text.format(folder=folder)
@@ -174,6 +179,15 @@ class Workstation:
         calls = (self.folder / "calls").read_text().replace(f"{self.folder}/", "").splitlines()
         return [call for call in calls if not call.startswith(IGNORED)]
 
+    def permitted(self) -> list[str]:
+        """The nodes that have started with a permit."""
+        file = self.folder / "hosts/permitted"
+        return file.read_text().split() if file.exists() else []
+
+    def permits(self) -> list[str]:
+        """The permits on the workstation and on the hosts."""
+        return sorted(f"{x.parent.name}/{x.stem}" for x in self.folder.rglob("*.permit"))
+
     def snapshot(self) -> dict[Path, bytes]:
         """The contents of the hosts, except for the lock files."""
         paths = [x for x in (self.folder / "hosts").rglob("*") if x.suffix not in (".lock", ".run")]
@@ -189,6 +203,13 @@ def workstation(tmp_path, monkeypatch, capsys):
 @pytest.fixture
 def running(workstation):
     workstation.start_all()
+    return workstation
+
+
+@pytest.fixture
+def new(workstation):
+    """A workstation that has not selected a ring, as after `config init`."""
+    workstation.ring.is_named = False
     return workstation
 
 
@@ -517,6 +538,86 @@ def test_a_path_in_a_file_never_becomes_a_command(workstation):
     file.write_text(file.read_text().replace('dir = "n1"', 'dir = "n1; true"'))
     assert workstation.run("start prod/n1.toml", code=8) == []
     assert "unsupported characters" in workstation.error
+
+
+# --- permits --------------------------------------------------------------------------------------
+
+LOCAL_PERMITS = ["prod/n1", "prod/n2", "prod/n3"]
+
+
+def test_one_node_creates_the_ring_and_no_permit_remains(new):
+    new.run("start prod/n2.toml --dry-run")
+    assert new.permits() == LOCAL_PERMITS
+    new.run("start prod/n2.toml")
+    assert (new.permitted(), new.permits()) == (["n2"], [])
+    new.run("start prod/n1.toml")
+    assert new.permitted() == ["n2"]
+
+
+@pytest.mark.heavy
+def test_a_first_start_needs_no_host_of_a_member_that_it_does_not_name(new):
+    ssh = new.folder / "bin/ssh"
+    ssh.write_text(ssh.read_text().replace("\n", '\ncase $* in *" db1 "*) exit 255 ;; esac\n', 1))
+    new.run("start prod/n2.toml")
+    assert new.permitted() == ["n2"]
+    assert "db1" in new.output
+
+
+@pytest.mark.parametrize("sign", ["file", "data", "record", "listener", "named ring"])
+def test_an_old_copy_of_the_permits_creates_no_ring_and_is_deleted(new, sign):
+    if sign == "file":
+        shutil.copy("prod/n3.toml", new.file("n3", "n3.toml"))
+    elif sign == "data":
+        new.file("n3", "n3/table").mkdir(parents=True)
+    elif sign == "record":
+        (new.host("n3") / "var/lib/dynamo-rings").write_text(f"other\n{new.ring.id}\n")
+    new.is_listening, new.ring.is_named = sign == "listener", sign == "named ring"
+    new.run("start prod/n1.toml")
+    assert (new.permitted(), new.permits()) == ([], [])
+    assert "node bootstrap -c /var/lib/dynamo/n1.toml" in new.error
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("then", ["n1", "n2"])
+@pytest.mark.parametrize("step", ["copy_files", "start_node", "delete_permit"])
+def test_an_interrupted_first_start_is_repeated_and_creates_one_ring(new, monkeypatch, step, then):
+    with monkeypatch.context() as patch:
+        patch.setattr(changes, step, Mock(side_effect=KeyboardInterrupt))
+        new.run("start prod/n1.toml prod/n2.toml", code=130)
+    if step == "delete_permit":
+        new.file("n1", "n1.permit").unlink()  # as a real node does
+    new.run(f"start prod/{then}.toml")
+    assert new.permitted() == ["n1" if step == "delete_permit" else then]
+    assert new.permits() == []
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("has_written", [False, True])
+def test_a_failed_first_start_is_repeated(new, has_written):
+    if has_written:
+        program = new.folder / "bin/systemctl"
+        write = f'[ "$1" != start ] || mkdir -p {new.file("n1", "n1/LOCK")}'
+        program.write_text(program.read_text().replace("\n", f"\n{write}\n", 1))
+    new.run("start prod/n1.toml", 1, "systemctl start")
+    assert new.permits() == ["dynamo/n1"] * has_written + LOCAL_PERMITS
+    new.run("start prod/n1.toml")
+    assert (new.permitted(), new.permits()) == (["n1"], [])
+
+
+@pytest.mark.heavy
+def test_nodes_in_memory_keep_their_permits(new):
+    for file in Path("prod").glob("*.toml"):
+        file.write_text(file.read_text().replace('"fsync"', '"memory"'))
+    new.run("start prod/n1.toml prod/n2.toml")
+    assert new.permits() == ["dynamo/n1", "dynamo/n2", *LOCAL_PERMITS]
+    assert not new.error
+
+
+@pytest.mark.parametrize("line", ["restore saved prod", "add prod/n1.toml"])
+def test_a_restore_or_an_addition_uses_no_permit_and_leaves_none(new, line):
+    shutil.copy("prod/n1.permit", new.file("n1", "n1.permit"))
+    new.run(line)
+    assert (new.permitted(), new.permits()) == ([], [])
 
 
 # --- restore --------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.deploy.pod_load import EXTRA, FOUNDERS, scale, start_load, verify_load
+from tests.deploy.pod_load import EXTRA, FOUNDERS, create_ring, scale, start_load, verify_load
 from tests.support.docs.pages import DOCS
 from tests.support.hosts.kubernetes import BROKEN_IMAGE, ControlPlane, Kubelet, control_plane
 from tests.support.hosts.pods import DEPLOY, kubernetes_objects, running, statefulset
@@ -42,6 +42,8 @@ def kubelet(plane: ControlPlane, tmp_path: Path) -> Iterator[Kubelet]:
 
 def bootstrap(kubelet: Kubelet, manifest: str = MANIFEST, options: str = "") -> None:
     kubelet.plane.kubectl(f"apply {options} --filename -", manifest)
+    kubelet.wait(lambda: kubelet.nodes.processes.keys() == {*FOUNDERS})
+    create_ring(kubelet.nodes)
     await_ready(kubelet, FOUNDERS)
 
 

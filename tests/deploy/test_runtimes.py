@@ -96,7 +96,8 @@ class ContainerHostRing:
         firewall = f"nsenter --target {pid} --net iptables"
         for chain in ("INPUT", "OUTPUT"):
             self.run(f"{firewall} --append {chain} --protocol tcp --dport 7001:7101 --jump DROP")
-        self.run(lose_founders)
+        self.run(lose_founders.replace("up --detach --wait", "up --detach"))
+        self.dynamo("node bootstrap")
         health = f"{self.exec.format(0)} dynamo health --url dynamo://dynamo-0 || true"
         self.host.wait(lambda: "all 3 nodes are up" in self.run(health))
         self.dynamo("put tea green --url dynamo://dynamo-0")
@@ -220,7 +221,7 @@ def test_compose_ring_keeps_every_key_through_all_procedures(compose: ComposeHos
 
     ring.ledger("write after-the-backup")
     ring.run("docker compose --profile '*' down --volumes")
-    ring.run("docker compose up --detach --wait")  # as after a mistake: a new ring and secret
+    ring.run("docker compose up --detach")  # as after a mistake: empty volumes and a new secret
     ring.follow("Restore a ring with Compose", 1, 2, 3, BACKUP=ring.admin(NEWEST_BACKUP).strip())
     ring.verify()
 
@@ -232,6 +233,7 @@ def test_compose_ring_keeps_every_key_through_all_procedures(compose: ComposeHos
     ring.verify()
 
     ring.follow("Reset a ring")
+    ring.admin("dynamo health --wait 120s")
     assert "verified 0" in ring.ledger("verify")
     ring.admin("dynamo verify /backups/copy")
 
@@ -327,11 +329,11 @@ def test_kubernetes_ring_keeps_every_key_through_all_procedures(
     run_cron_job(ring)
     assert ring.restart_counts() == {"0"}
 
-    # The pods return with empty volumes, and create a new ring.
+    # The pods return with empty volumes, and wait for their ring.
     ring.ledger("write after-the-backup")
     ring.run("kubectl delete pvc,pods --selector app.kubernetes.io/name=dynamo --wait=false")
     logs = "kubectl logs --selector app.kubernetes.io/name=dynamo --since 20s --tail -1 || true"
-    ring.host.wait(lambda: "created a new one" in ring.run(logs))
+    ring.host.wait(lambda: "dynamo node bootstrap" in ring.run(logs))
     ring.follow("Restore a ring on Kubernetes", 1, 2, 3, 4, BACKUP="$BACKUP")
     ring.verify()
     ring.check_key_rotation(1)

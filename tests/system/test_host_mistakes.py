@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
-from tests.support.hosts.deployment import FIRST, Deployment
+from tests.support.docs.pages import THREE_HOSTS
+from tests.support.docs.procedures import steps
+from tests.support.hosts.deployment import FIRST, FIRST_URL, Deployment
 from tests.support.hosts.deployment import ring as ring
 
 pytestmark = [pytest.mark.net, pytest.mark.heavy, pytest.mark.timeout(900)]
@@ -70,3 +73,39 @@ def test_an_outdated_directory_does_not_reinstall_a_revoked_key(ring: Deployment
         assert (ring.home("n3") / "n3.key").read_text() == (ring.folder / "valid.key").read_text()
     ring.run("dynamo hosts restart n3")
     ring.verify(*FIRST)
+
+
+def test_nodes_start_one_at_a_time_and_an_old_directory_creates_no_second_ring(
+    ring: Deployment,
+) -> None:
+    ring.follow(steps(THREE_HOSTS, "2. Configure"))
+    ring.run("cp -a prod old")
+    ring.use(FIRST_URL)
+    ring.run("export DYNAMO_KEY=prod/admin.key")
+    for name in ("n2", "n3"):
+        assert "Warning" not in ring.run(f"dynamo hosts start prod/{name}.toml")
+    ring.repeat("dynamo put tea green")
+    assert "Warning" not in ring.run("dynamo hosts start prod/n1.toml")
+    ring.await_health()
+    assert ring.run("find prod hosts -name '*.permit*'") == ""
+
+    # Only the response of n3 shows that the ring exists, because its host denies the login.
+    start = "cp -a old copy && env -u DYNAMO_URL dynamo hosts start copy/n1.toml copy/n2.toml"
+    ring.destroy_hosts("n1", "n2")
+    ssh = ring.folder / "bin/ssh"
+    working = ssh.read_text()
+    ssh.write_text(working.replace("\n", '\ncase $* in *" 10.0.0.3 "*) exit 255 ;; esac\n', 1))
+    assert "created earlier" in ring.run(start)
+    ssh.write_text(working)
+    ring.await_health()
+    assert ring.run("dynamo get tea --r all") == "green\n"
+
+    ring.kill(*FIRST)
+    ring.run("rm -r copy hosts/*/var/lib/dynamo/*")  # as if these were unmounted volumes
+    warning = " ".join(ring.run(f"{start} copy/n3.toml").split())
+    assert ring.run("find copy hosts -name '*.permit*'") == ""
+    ring.run("dynamo put tea black --timeout 1s", code=3)
+    (bootstrap,) = re.findall(r"/opt/dynamo/bin/dynamo node bootstrap -c \S+toml", warning)
+    ring.run(f"ssh root@10.0.0.1 {bootstrap}")
+    ring.await_health()
+    ring.run("dynamo get tea", code=4)

@@ -195,6 +195,59 @@ def test_a_node_and_then_all_machines_are_lost_despite_interruptions(operator) -
     operator.write()
 
 
+def test_a_ring_is_created_once_and_survives_unmounted_volumes_and_a_restore(operator) -> None:
+    operator.members, state = (1, 2, 3), "/var/lib/dynamo"
+    start = "env -u DYNAMO_URL dynamo hosts start {0}/n1.toml {0}/n2.toml {0}/n3.toml"
+
+    def on_each_host(script: str) -> str:
+        return "".join(operator.hosts.run(x, for_host(x, script)) for x in operator.members)
+
+    def permits(directory: str) -> str:
+        search = "find {} -name '*.permit*'"
+        return operator.run(search.format(directory)) + on_each_host(search.format(state))
+
+    operator.install(WORKSTATION, CURRENT)
+    for number in (1, 2):
+        operator.new_host(number, CURRENT)
+    operator.type_in(text_of(THREE_HOSTS, "2. Configure"))
+    operator.run("for copy in old older oldest; do cp -a prod $copy; done")
+    operator.interrupt("dynamo hosts start prod/n1.toml prod/n2.toml", "Copying", delay_s=0.3)
+    operator.run("dynamo hosts start prod/n1.toml prod/n2.toml")
+    operator.run("DYNAMO_KEY=prod/admin.key dynamo put first 1 --url dynamo://10.0.0.2:7001")
+    operator.new_host(3, CURRENT)
+    operator.run("dynamo hosts start prod/n3.toml")
+    operator.type_in(text_of(THREE_HOSTS, "4. Connect an application"))
+    assert permits("prod") == ""
+    operator.write()
+    operator.run("dynamo backup saved --fetch")
+
+    # The nodes restart without their data, and then also without their files.
+    on_each_host(f"systemctl stop dynamo@n1; mount -t tmpfs -o mode=700 none {state}/n1")
+    on_each_host(f"chown dynamo: {state}/n1; systemctl start dynamo@n1")
+    assert f"{state}/n" in operator.run("dynamo health --wait 10s", code=5)
+    operator.run("dynamo get first --timeout 2s", code=3)
+    assert "node bootstrap" in on_each_host("journalctl -u dynamo@n1")
+    assert "node bootstrap" in operator.run(start.format("old"))
+    on_each_host(f"systemctl stop dynamo@n1; umount {state}/n1")
+    on_each_host(f"mount -t tmpfs -o mode=700 none {state}; chown dynamo: {state}")
+    assert "node bootstrap" in operator.run(start.format("older"))
+    operator.run("dynamo get first --timeout 2s", code=3)
+    assert permits("old older") == ""
+    on_each_host(f"systemctl stop dynamo@n1; umount {state}; systemctl start dynamo@n1")
+    operator.verify()
+
+    move_to_new_hosts(operator, {1: 1, 2: 2, 3: 3})
+    operator.run("dynamo hosts restore saved oldest")
+    assert permits("oldest") == ""
+    operator.verify()
+
+    on_each_host(f"systemctl stop dynamo@n1; rm -r {state}/n1")
+    warning = " ".join(operator.run(start.format("prod")).split())
+    operator.hosts.run(1, re.findall(r"\S+ node bootstrap -c \S+toml", warning)[0])
+    operator.run("dynamo health --wait 2m")
+    operator.run("dynamo get first", code=4)
+
+
 def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(operator: Operator) -> None:
     deploy(operator, PREVIOUS)
     operator.members = (1, 2, 3)

@@ -113,6 +113,9 @@ def start(shell: Shell, files: tuple[Path, ...], **options: Any) -> None:
     FILE is a node's configuration file, whose client address names the host. A running node keeps
     running, and reads the files when it restarts. A host keeps its own secret, and also its access
     key unless the ring accepts yours. A file that is replaced is kept under another name.
+
+    The first start after `dynamo config init` creates the ring, and deletes the permit files. No
+    ring is created if a member responds, or if a member's host has held the ring.
     """
     from dynamo.hosts import starting
 

@@ -26,6 +26,7 @@ VOLUMES = 48  # each claim uses one up, because they are not emptied
 # Part of a command on the page, and what that command must print.
 OUTPUTS = {
     "dynamo health": "HEALTHY: all {nodes} nodes are up",
+    "dynamo node bootstrap": "has created the ring",
     "dynamo cluster commit": "DONE",
     "dynamo backup": "3 nodes backed up to this machine, and verified",
     "kubectl logs $JOB": "3 nodes backed up to this machine, and verified",

@@ -64,10 +64,12 @@ def ssh(*arguments: str) -> None:
         print(0)
         return
     command = ON_HOST.sub(rf"{host}\g<0>", " ".join(words)).replace(" -o dynamo -g dynamo", "")
+    folder = Path(os.environ["HOSTS"]).parent
+    if "/dev/tcp/" in command:
+        command = on_loopback(command, folder)
     kept = {k: v for k, v in os.environ.items() if k not in ("DYNAMO_URL", "DYNAMO_KEY")}
     options = {"cwd": host / "root", "env": kept | {"HOST": str(host)}, "stdout": subprocess.PIPE}
     if "base64 -d" in command:  # `dynamo hosts` sends a node's files, one on each line
-        folder = Path(os.environ["HOSTS"]).parent
         files = [on_loopback(b64decode(line).decode(), folder) for line in sys.stdin]
         options["input"] = b"".join(b64encode(text.encode()) + b"\n" for text in files)
     done = subprocess.run(["bash", "-c", command], **options)
