@@ -76,7 +76,7 @@ class DataDirectory(NamedTuple):
     exists: bool = False
     has_disk: bool = True  # its parent exists, and is not on the root file system
     has_data: bool = False
-    has_peers: bool = False  # the node has recorded other members of its ring
+    lacks_ring: bool = False  # the node has started, but has neither created nor found a ring
     restored_run: str | None = None  # the run of its backup, if it was restored
     has_run: bool = False  # the node has opened it since it was restored
 

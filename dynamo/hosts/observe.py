@@ -29,7 +29,6 @@ from dynamo.hosts.model import (
 from dynamo.hosts.node_files import ConfigText, ring_identity
 from dynamo.hosts.ssh import Connection
 from dynamo.server.backups.manifest import RESTORED
-from dynamo.server.disk.rebuild import PEERS_FILE
 
 LABEL = "dynamo-fact"  # a login script may print other lines
 UNIT_STATES = "active,activating,deactivating"
@@ -115,7 +114,7 @@ def _observe_node(
         "exists": f"test -d {data} && echo yes",
         "disk": f'test -d {disk} && test "$(findmnt -no TARGET -T {disk})" != / && echo yes',
         "data": f"ls -A {data} | head -n 1",
-        "peers": f"ls {data}/{PEERS_FILE}",
+        "no-ring": f"ls {data}/no-ring",
         "restored": f"cat {data}/{RESTORED}",
         "changed": f"find {data}/ -type f -newer {data}/{RESTORED} | head -n 1; ls {data}/pid",
     }
@@ -128,7 +127,7 @@ def _observe_node(
             exists=bool(facts["exists"]),
             has_disk=bool(facts["disk"]),
             has_data=bool(facts["data"]),
-            has_peers=bool(facts["peers"]),
+            lacks_ring=bool(facts["no-ring"]),
             restored_run=_restored_run(facts["restored"]),
             has_run=bool(facts["changed"]),
         ),

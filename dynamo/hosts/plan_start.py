@@ -159,13 +159,6 @@ def choose_files(
     return FileChoice(contents, untouched, warning)
 
 
-def must_find_ring(placement: Placement) -> bool:
-    """Whether a node can get its ring only from another node."""
-    files, data = placement.files, placement.node.data
-    is_sole_member = len(files.members) == 1 and data.has_data  # it has no peers to record
-    return files.is_durable and not data.has_peers and not is_sole_member
-
-
 def describe_missing_ring(nodes: Sequence[NodeFiles]) -> Risk:
     """Explain why started nodes serve nothing, and what an operator can do."""
     places = join_words([f"{x.name} ({x.host}:{x.data_dir})" for x in nodes])

@@ -164,11 +164,11 @@ def start(run: Run, files: Sequence[Path]) -> None:
 
 def _warn_without_ring(run: Run, placements: Sequence[Placement]) -> None:
     """Warn of started nodes that find no ring, and therefore serve nothing."""
-    waiting = [x.files for x in placements if plan_start.must_find_ring(x)]
+    waiting = [x.files for x in placements if x.node.data.lacks_ring or not x.node.data.has_data]
 
     def have_found_ring() -> bool:
         observed = [observe_placement(run.hosts.to(x.host), x) for x in waiting]
-        waiting[:] = [x.files for x in observed if not x.node.data.has_peers]
+        waiting[:] = [x.files for x in observed if x.node.data.lacks_ring]
         return not waiting
 
     if not wait_until(have_found_ring, RING_WAIT_S, POLL_S):

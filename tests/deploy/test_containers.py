@@ -118,7 +118,7 @@ def test_founders_with_empty_volumes_serve_nothing_until_the_volumes_return(
             pods.data(pod).rename(tmp_path / f"{pod}.volume")
         pods.start(*FOUNDERS)
         pods.wait(lambda: all((pods.data(pod) / "pid").exists() for pod in FOUNDERS))
-        report = " ".join(pods.dynamo("health --wait 10s", code=5).split())
+        report = " ".join(pods.dynamo("health --wait 10s", code=3).split())
         for text in ("/var/lib/dynamo/data", "dynamo restore", "dynamo node bootstrap"):
             assert text in report
         assert pods.execute("dynamo-0", *health_check()).returncode

@@ -574,7 +574,16 @@ def test_an_old_copy_of_the_permits_creates_no_ring_and_is_deleted(new, sign):
     new.is_listening, new.ring.is_named = sign == "listener", sign == "named ring"
     new.run("start prod/n1.toml")
     assert (new.permitted(), new.permits()) == ([], [])
-    assert "node bootstrap -c /var/lib/dynamo/n1.toml" in new.error
+
+
+def test_a_node_that_finds_no_ring_is_reported_with_the_remedies(running):
+    running.file("n2", "n2").mkdir()
+    running.file("n2", "n2/no-ring").touch()
+    running.run("start prod/n1.toml prod/n2.toml --json")
+    warning = running.error
+    for text in ("db2:/var/lib/dynamo/n2", "hosts restore", "bootstrap -c /var/lib/dynamo/n2.toml"):
+        assert text in warning
+    assert "n1" not in warning
 
 
 @pytest.mark.heavy

@@ -224,7 +224,7 @@ def test_a_ring_is_created_once_and_survives_unmounted_volumes_and_a_restore(ope
     # The nodes restart without their data, and then also without their files.
     on_each_host(f"systemctl stop dynamo@n1; mount -t tmpfs -o mode=700 none {state}/n1")
     on_each_host(f"chown dynamo: {state}/n1; systemctl start dynamo@n1")
-    assert f"{state}/n" in operator.run("dynamo health --wait 10s", code=5)
+    assert f"{state}/n" in operator.run("dynamo health --wait 10s", code=3)
     operator.run("dynamo get first --timeout 2s", code=3)
     assert "node bootstrap" in on_each_host("journalctl -u dynamo@n1")
     assert "node bootstrap" in operator.run(start.format("old"))
