@@ -400,7 +400,6 @@ def init(
     nodes on its host. A new host becomes a zone only if the ring's hosts are zones.
     """
     from dynamo.cli.nodes.config_init import write, write_copy, write_joiners, write_members
-    from dynamo.configfiles.addresses import is_local_host
     from dynamo.core.base.config import check_site_name
 
     if wanted["site"] is not None:
@@ -411,16 +410,8 @@ def init(
     places = _hosts(hosts, nodes, nodes_per_host)
     if from_backup is not None and (join or nodes or wanted["site"]):
         raise click.UsageError("--from-backup cannot be used with --join, --nodes or --site")
-    if auth is False and (remote := [x for x in places if not is_local_host(x)]):
-        raise click.UsageError(
-            f"--no-auth requires loopback addresses, but other machines can reach {remote[0]}"
-        )
+    _check_auth(auth, places, join)
     if join is not None:
-        if auth is not None:
-            raise click.UsageError(
-                f"{'--secure' if auth else '--no-auth'} cannot be used with --join: a joining node "
-                "inherits the ring's security settings"
-            )
         del wanted["name"]
         if members is None:
             write_joiners(shell, directory, join, force, places, zone=zone, **wanted)
@@ -442,6 +433,20 @@ def init(
     else:
         wanted["limits_width"] = (nodes_per_host or 1) > 1
         write(shell, directory or Path("."), force, places, auth, **wanted)
+
+
+def _check_auth(auth: bool | None, hosts: list[str], join: Path | None) -> None:
+    from dynamo.configfiles.addresses import is_local_host
+
+    if auth is not None and join is not None:
+        raise click.UsageError(
+            f"{'--secure' if auth else '--no-auth'} cannot be used with --join: a joining node "
+            "inherits the ring's security settings"
+        )
+    if auth is False and (remote := [host for host in hosts if not is_local_host(host)]):
+        raise click.UsageError(
+            f"--no-auth requires loopback addresses, but other machines can reach {remote[0]}"
+        )
 
 
 def _hosts(hosts: str | None, nodes: int | None, per_host: int | None) -> list[str]:

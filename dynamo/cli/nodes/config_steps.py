@@ -59,10 +59,11 @@ def _existing_ring_notes(ring: WrittenRing) -> Iterator[str]:
         f"{evidence} belongs to a ring that may have started, so these files do not create a ring "
         "or change its members."
     )
-    if ring.new_keys:
+    if ring.new_keys and not ring.previous.is_unauthenticated:
         yield (
             f"That ring does not know the new {join_words(map(str, ring.new_keys))}. If you have "
-            "the originals, put them back and repeat this command."
+            "the originals, put them back and repeat this command. If it has no access keys, "
+            "repeat it with --no-auth."
         )
     yield f"To add nodes: {suggest.command('config init', join=file)}"
     yield (

@@ -62,12 +62,10 @@ def shared_secrets(directory: Path) -> list[Path]:
     return keys.new_files
 
 
-def join_keys(directory: Path, names: list[str]) -> list[Path]:
-    """Generate a key for each joining node, and return the newly created files."""
-    new_files: list[Path] = []
+def join_keys(directory: Path, names: list[str]) -> None:
+    """Generate a key for each joining node that has none."""
     for name in names:
-        _key(directory, name, "", new_files)
-    return new_files
+        _key(directory, name, "", [])
 
 
 def _key(directory: Path, name: str, server: str, new_files: list[Path], ring: str = "") -> str:
