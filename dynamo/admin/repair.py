@@ -20,6 +20,9 @@ from dynamo.admin.survey import (
     survey_live_nodes,
 )
 from dynamo.admin.transport import Denied
+from dynamo.client.api.raw import Raw
+from dynamo.client.errors import DynamoError
+from dynamo.client.formatting import join_words, plural
 from dynamo.core.base import reports
 
 REPAIR_S = 600.0  # the default timeout of the scrub, and of the sync
@@ -45,6 +48,26 @@ class RepairOutcome(NamedTuple):
     @property
     def ok(self) -> bool:
         return not (self.differing or self.not_compared or self.corrupt_keys or self.losses)
+
+
+class Acceptance(NamedTuple):
+    """The result of accepting the permanent losses."""
+
+    accepted: dict[str, reports.Loss]  # by node
+    unconfirmed: list[str]  # the other nodes that report a loss
+    undecided: list[int]  # partitions whose lost rows another replica may still supply
+
+    @property
+    def problem(self) -> str:
+        """Why some reads may still fail, or ""."""
+        if self.unconfirmed:
+            return f"Not confirmed by {join_words(self.unconfirmed)}"
+        if self.undecided:
+            return (
+                f"The repair of lost rows in {plural(len(self.undecided), 'partition')} has not "
+                "ended. Start or remove any node that is down, and try again"
+            )
+        return ""
 
 
 def select_partitions(survey: Survey, partition_ids: range | None, node: str | None) -> list[int]:
@@ -108,13 +131,16 @@ def healing_partitions(survey: Survey) -> set[int]:
     return {partition for loss in losses for partition in loss["healing"]["arcs"]}
 
 
-def accept_losses(connection: AdminConnection, survey: Survey) -> list[str]:
-    """Accept the permanent losses, and return the nodes that reported one and have confirmed."""
+def accept_losses(connection: AdminConnection) -> Acceptance:
+    """Accept the permanent losses. A node that has just started may need a moment to find them."""
+    survey = _await_ready(connection)
     losses, partitions = permanent_losses(survey), _lost_partitions(survey)
     heirs = {name for partition in partitions for name in survey.ring.owners[partition]}
     names = [name for name in survey.replies if name in heirs or name in losses]
     done = send_repair_command(connection, survey, {"do": "accept", "arcs": partitions}, names)
-    return [name for name in done if name in losses]
+    accepted = {name: losses[name] for name in done if name in losses}
+    unconfirmed = [name for name in losses if name not in done]
+    return Acceptance(accepted, unconfirmed, sorted(healing_partitions(survey)))
 
 
 class LossRecovery:
@@ -138,7 +164,21 @@ class LossRecovery:
         if from_backup:  # a write is acknowledged before it has reached every replica
             partitions = _lost_partitions(survey)
             _await_sync(self._connection, survey, partitions, READY_S, lambda report: None)
+            is_whole = is_whole and not self._has_old_values()
         self._send(survey, {"do": "restored", "from_backup": from_backup, "whole": is_whole})
+
+    def _has_old_values(self) -> bool:
+        """Whether a value from before a loss is left. It may have been replaced or deleted."""
+        raw = Raw(self._connection.client(timeout=READY_S))
+        raw.allow_lost()
+        walk = raw.walk()
+        try:
+            while keys := raw.fetch(walk):
+                if any(key.response.lost for key in keys):
+                    return True
+        except DynamoError:
+            return True  # unknown, so the loss remains
+        return False
 
     def _send(self, survey: Survey, command: dict[str, Any]) -> None:
         send_repair_command(self._connection, survey, command, permanent_losses(survey))

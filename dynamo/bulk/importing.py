@@ -7,6 +7,7 @@ Each line is compared with the stored key, and only missing siblings are written
 - A {"key", "value"} line replaces the value just read. It is skipped if the key has siblings.
 - In a last-write-wins bucket, an existing key is left unchanged. Any put there replaces all values,
   so an old export would overwrite newer data.
+- In a lost range, a key is written even if it is equal, because that makes it readable again.
 
 The comparison is needed because a put with an unknown outcome may have been applied. Retries within
 one call share a put id and are deduplicated, but a new call has a new id and could create a
@@ -41,6 +42,8 @@ from dynamo.client.errors import (
 )
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import split_key
+from dynamo.core.values.context import peek
+from dynamo.core.values.crdt import covers
 
 # A batch is completed, with retries, before the next one is read. The end of a batch leaves the
 # ring idle for a moment: with 4,000 records an import took a fifth longer.
@@ -81,6 +84,7 @@ class Importer:
     ) -> None:
         """`bucket` is the default bucket of `run`. `advance` receives the size of each batch."""
         self._raw = raw
+        raw.allow_lost()
         self._bucket = bucket
         self._advance = advance
         properties = raw.properties().items()
@@ -233,6 +237,8 @@ class Importer:
                 return WRITTEN
         current = yield from self._raw.read(record.full, item.size)
         self._trend = max(-TREND_MAX, min(self._trend + (-1 if current.values else 1), TREND_MAX))
+        if current.is_lost and current.values and _supersedes(record, current):
+            return (yield from self._replace_lost(item, payloads, current))
         if not record.plain:
             return (yield from self._merge(item, payloads, current))
         return (yield from self._replace(item, payloads[0], current))
@@ -249,6 +255,16 @@ class Importer:
         if len(current.values) > 1 and not current.identical:
             raise SkippedRecord("several values are there already")
         yield from self._write(item, payload, current.context)
+        return WRITTEN
+
+    def _replace_lost(
+        self, item: ImportItem, payloads: list[bytes], current: StoredKey
+    ) -> Flow[str]:
+        """Replace the values that are left of a key in a lost range."""
+        if _is_older(current, item.record):
+            self.same_cluster = True
+        for payload in reversed(payloads):
+            yield from self._write(item, payload, current.context)
         return WRITTEN
 
     def _may_write_first(self, record: Record) -> bool:
@@ -328,6 +344,16 @@ class Importer:
 def unexpired(record: Record, now_ms: int) -> list[bytes]:
     """Return the payloads of a record that have not expired."""
     return [x for x in record.payloads if record.ends_ms.get(x, now_ms + 1) > now_ms]
+
+
+def _supersedes(record: Record, current: StoredKey) -> bool:
+    """Whether a record may replace a key's values without discarding a newer one."""
+    return record.plain or {*current.payloads} <= {*record.payloads} or _is_older(current, record)
+
+
+def _is_older(current: StoredKey, record: Record) -> bool:
+    """Whether a record was exported from this key, at its present version or a later one."""
+    return covers(peek(record.context or b""), peek(current.context))
 
 
 def _contents(values: list[Stored]) -> Counter[object]:

@@ -89,6 +89,7 @@ class Reverter:
         self, raw: Raw, scratch: sqlite3.Connection, selection: KeySelection, all_up: bool
     ) -> None:
         self._raw = raw
+        raw.allow_lost()
         self._db = scratch
         self._selection = selection
         self._r: Level = "all" if all_up else "quorum"
@@ -149,6 +150,8 @@ class Reverter:
         return Counter(dict(self._db.execute("SELECT action, count(*) FROM plan GROUP BY action")))
 
     def _matches(self, saved: SavedKey, current: StoredKey) -> bool:
+        if current.is_lost and (saved.values or current.values):
+            return False  # only a write makes the key readable again
         values = self._unexpired(current.values)
         if len(values) != len(saved.values) or (
             values[1:] and saved.identical != current.identical

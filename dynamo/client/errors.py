@@ -16,6 +16,7 @@
     │   ├─ AccessDenied (PermissionError)    the access key is unknown or lacks permission
     │   ├─ Overloaded                    rejected to shed load; .retry_after
     │   ├─ DiskFull                      a node is low on disk space
+    │   ├─ DataLost                      the key is in a range that every replica has lost
     │   ├─ KeyMissing (KeyError)         the key has no value
     │   ├─ KeyInvalid (ValueError)       empty, or not UTF-8
     │   │  └─ KeyTooLong
@@ -269,6 +270,14 @@ class DiskFull(OperationError):
     """A node is low on disk space and rejects new values. Reads and deletes still work."""
 
     retryable = True
+
+
+class DataLost(OperationError):
+    """The call needs a key that a disk may have lost, and that no other replica has supplied.
+
+    Nothing was done. A plain put or a delete makes the key readable again. For all other keys,
+    restore a backup or accept the loss.
+    """
 
 
 class KeyMissing(OperationError, KeyError):

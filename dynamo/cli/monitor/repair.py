@@ -128,7 +128,8 @@ def repair(
 
     `repair pause` stops background repair on every node until `repair resume` or a restart. `repair
     accept` acknowledges that keys lost from every replica are unrecoverable, which clears that
-    finding.
+    finding. Reads of the lost ranges then stop failing, and return what is left: a key can be
+    missing, or have a value that was replaced or deleted.
 
     `repair serve-unsynced` resumes reads in a site whose nodes lost power with `durability =
     "interval"` and cannot reach another site to sync. Reads can then miss the writes of the last
@@ -162,7 +163,7 @@ def repair(
     if verb == "serve-unsynced":
         return _serve_unsynced(shell, survey)
     if verb:
-        return _accept(shell, survey) if verb == "accept" else _pause_or_resume(shell, survey, verb)
+        return _accept(shell) if verb == "accept" else _pause_or_resume(shell, survey, verb)
     return _repair(shell, survey, selected, bucket, scrub)
 
 
@@ -296,21 +297,19 @@ def _print_losses(shell: Shell, gone: dict[str, reports.Loss]) -> None:
         shell.print(show.text(("LOST", "bold red"), f"{text}: {suggest.from_node(LOSS_FIX)}."))
 
 
-def _accept(shell: Shell, survey: Survey) -> int:
-    """Acknowledge permanent data loss, which clears its finding."""
-    gone = permanent_losses(survey)
-    done = accept_losses(shell.connection, survey)
-    missing = [name for name in gone if name not in done]
+def _accept(shell: Shell) -> int:
+    """Accept permanent data loss, which clears its finding and ends the errors of reads."""
+    result = accept_losses(shell.connection)
     if shell.json:
-        shell.emit({"accepted": {name: gone[name] for name in done}, "missing": missing})
-    elif not gone:
-        shell.print("No responding node has permanently lost keys.")
+        shell.emit({"accepted": result.accepted, "missing": result.unconfirmed})
     else:
-        for name in done:
-            shell.print(f"Accepted the loss of {describe_loss(gone[name])} on {name}.")
-        if missing:
-            shell.print(f"Not confirmed by {join_words(missing)}.")
-    return exits.UNHEALTHY if missing else exits.OK
+        for name, loss in result.accepted.items():
+            shell.print(f"Accepted the loss of {describe_loss(loss)} on {name}.")
+        if result.problem:
+            shell.print(f"{result.problem}.")
+        elif not result.accepted:
+            shell.print("No responding node has permanently lost keys.")
+    return exits.UNHEALTHY if result.problem else exits.OK
 
 
 def _serve_unsynced(shell: Shell, survey: Survey) -> int:

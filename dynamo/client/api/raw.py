@@ -47,13 +47,15 @@ class StoredKey(NamedTuple):
     context: bytes
     values: list[Stored]
     identical: bool
+    is_lost: bool = False  # the values may be missing or outdated (see `Raw.allow_lost`)
 
     @classmethod
     def of(cls, response: m.WithValues) -> StoredKey:
         values = [
             Stored(*value[m.VALUE_PAYLOAD : m.VALUE_EXPIRES_MS + 1]) for value in response.values
         ]
-        return cls(response.context, values, bool(getattr(response, "identical", 0)))
+        identical, is_lost = getattr(response, "identical", 0), getattr(response, "lost", False)
+        return cls(response.context, values, bool(identical), is_lost)
 
     @staticmethod
     def joined(values: list[Stored]) -> list[Stored]:
@@ -96,7 +98,7 @@ def _bulk_response(op: Op) -> Any:
 class Raw:
     """A wrapper around a client that bypasses its codecs."""
 
-    __slots__ = ("_behind_ms", "_calls", "_driver", "_params", "_write")
+    __slots__ = ("_behind_ms", "_calls", "_driver", "_params", "_read_flags", "_write")
 
     def __init__(
         self,
@@ -110,6 +112,11 @@ class Raw:
         self._behind_ms = 0  # how far this machine's clock is behind the ring time
         self._write = WriteArgs(w=w, durable=durable, sites=sites)
         self._params = self._calls.put_params(self._write)
+        self._read_flags = 0
+
+    def allow_lost(self) -> None:
+        """Make `walk`, `read` and `put` use what is left of a lost range, instead of raising."""
+        self._params, self._read_flags = self._params.with_flags(m.ALLOW_LOST), m.ALLOW_LOST
 
     # --- all keys -----------------------------------------------------------------------------
 
@@ -120,7 +127,7 @@ class Raw:
 
         With r=1, the scan is partial: it skips replicas that are down.
         """
-        return self._calls.scan_full_keys(match, after, r, partial=r in (1, "one"))
+        return self._calls.scan_full_keys(match, after, r, r in (1, "one"), self._read_flags)
 
     def fetch(self, walk: ScanWalk) -> list[ScannedKey]:
         """Return the scan's next keys, or [] when it is complete. Raises ScanUnavailable."""
@@ -144,7 +151,7 @@ class Raw:
 
     def read(self, full: bytes, weight_bytes: int = 0, r: Level | None = None) -> Flow[StoredKey]:
         """Read a key. `weight_bytes` is the caller's memory, counted towards the batch's limit."""
-        op = self._calls.get_op(full, self._calls.deadline_ms(), ReadArgs(r))
+        op = self._calls.get_op(full, self._calls.deadline_ms(), ReadArgs(r), self._read_flags)
         op.size += weight_bytes
         yield op
         return StoredKey.of(_bulk_response(op))

@@ -357,13 +357,19 @@ class CallContext:
         return self.scan_full_keys(match, after or None, r, partial)
 
     def scan_full_keys(
-        self, match: bytes, after: Position | str | None, r: Level | None, partial: bool
+        self,
+        match: bytes,
+        after: Position | str | None,
+        r: Level | None,
+        partial: bool,
+        flags: int = 0,
     ) -> ScanWalk:
-        """Start a scan of all full keys that begin with `match`, whatever their bucket."""
+        """Start a scan of all full keys that begin with `match`. Its gets also have `flags`."""
         self.check_local("a scan")
 
         def get(full: bytes, count: int | None) -> Op:
-            return self.get_op(full, self.deadline_ms(), ReadArgs(r if count is None else count))
+            read = ReadArgs(r if count is None else count)
+            return self.get_op(full, self.deadline_ms(), read, flags)
 
         return ScanWalk(
             match,
@@ -374,6 +380,7 @@ class CallContext:
             get=get,
             clock=logical_time,
             partial=partial,
+            allows_lost=bool(flags & m.ALLOW_LOST),
         )
 
     def range(self, span: m.Span, limit: int | None, read: ReadArgs) -> RangeWalk:

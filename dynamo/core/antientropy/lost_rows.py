@@ -22,7 +22,7 @@ space:
     COMPARED     a removed node compares its rows with the ring again
 
 Anti-entropy fetches the rows that other replicas have, and `loss_outcome` checks whether that was
-all of them. With one node or N=1, the keys are lost, and reads report them absent at once.
+all of them. Reads of a range that no replica has fail (see `Replica.is_lost`).
 """
 
 from __future__ import annotations
@@ -179,6 +179,7 @@ class LostRows:
             # The step that found the loss may have reinstated the remaining rows since.
             if is_owner and trust.freshness(partition) != CURRENT:
                 self._outcomes.open(partition, start, end)
+                self._replica.identity.begin_generation(partition)
         self._outcomes.save()
 
     def _lose_corrupt(self, start: bytes, end: bytes | None) -> None:

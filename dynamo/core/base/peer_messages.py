@@ -84,6 +84,7 @@ class AskIdUnlessSame(AskId, tag=97):
 # IdIs.status; see `failback`
 ACCEPTS_FAILBACK = 1  # the sender has restarted and is serving, so overwrites may be forwarded
 NOT_A_SUBSTITUTE = 2  # the sender has coordinated no put in place of another replica
+KEY_STATE_SHIFT = 8  # the bits from here on hold `LossLedger.key_state`
 
 
 class IdIs(Message, tag=37):
@@ -512,6 +513,7 @@ class RangeListed(Message, tag=81):
     upto: bytes
     synced: bool  # whether the page counts toward R
     largest: int = 0  # the size of the largest listed row
+    lost: bool = False  # it does not count because the sender has lost a part of the span
 
 
 _BOOTSTRAP: Kinds = frozenset((AskFounder, FounderIs))

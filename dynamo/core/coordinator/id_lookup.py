@@ -31,6 +31,7 @@ from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.quorum import levels
+from dynamo.core.rows.coverage import INTACT, LOST
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
@@ -69,6 +70,18 @@ class IdLookup:
         if not self.is_synced_reader(op) or self._detector.has_stalled():
             return True
         return self._detector.catch_up.may_be_behind(op.partition, op.local.readers)
+
+    def is_lost(self, op: PutOperation, obj: bytes) -> bool:
+        """Whether the local object may be missing or outdated, and no replica has a better one."""
+        replica, others = self._replica, op.key_states or {}
+        states = {replica.ledger.key_state(op.storage_key, obj), *others.values()}
+        if INTACT in states or LOST not in states:
+            return False
+        return (
+            replica.trust.counts_toward_r(op.partition)
+            or any(loss.permanent for loss in replica.losses.get(op.partition, ()))
+            or all(name == self._me or name in others for name in op.local.readers)
+        )
 
     def ask_for_row(self, op: PutOperation) -> bool:
         """Begin a row lookup. Return False if no replica is worth waiting for."""
@@ -145,6 +158,8 @@ class IdLookup:
         self._failback.on_id_is(op, sender, message)
         if is_synced := message.counts and sender in op.local.readers:
             op.has_synced_row = True
+        if sender in op.local.readers:
+            op.key_states = (op.key_states or {}) | {sender: message.status >> m.KEY_STATE_SHIFT}
         if message.obj:
             self._copy.merge_remote(op, message.obj)
         if message.known and not self._copy.has_put(op):

@@ -27,6 +27,9 @@ Only the replicas of the local site are read, unless the request has `sites` (se
 A degraded read (see `requests`) returns the values of any node that responded, but it reports that
 a key is missing only if a synced replica did (R4).
 
+A synced replica that has lost the key's range counts only beside one that has not. Without such a
+one, the read fails with DATA_LOST (see `loss_ledger`).
+
 Sources: Dynamo §4.5, §4.7 (read repair); CASSANDRA-14293 (hedge at min(p99, cap)).
 """
 
@@ -86,6 +89,7 @@ class GetOperation(Operation):
         "is_owner",
         "levels",
         "local",
+        "lost",
         "pr",
         "r",
         "reads",
@@ -115,6 +119,7 @@ class GetOperation(Operation):
         self.untried: list[str] = []  # the nodes to ask next, best first
         self.site_level: SiteLevel | None = None  # if it must read other sites
         self.remote_rows: dict[str, bytes] | None = None  # their objects, by replica
+        self.lost: tuple[str, ...] = ()  # the replicas in `acked` that have lost the key's range
         self.hedged = False
         self.retry_interval_ms = 1  # how long to wait before asking all nodes again
         self.repairing = False  # the response waits for read repair
@@ -128,6 +133,16 @@ class GetOperation(Operation):
         self.waiting.clear()
         for name in names:
             self.waiting[name] = ""
+
+    def count_lost(self, name: str) -> None:
+        """Count the response of a replica that has lost the key's range."""
+        self.acked.append(name)
+        self.lost += (name,)
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether none of the replicas that count knows the key's current state."""
+        return all(name in self.lost for name in self.acked if name in self.owners)
 
     def on_timeout(self, now_ms: int) -> int:
         """Send a hedged request to the next node, or stop waiting for read repair."""
@@ -245,6 +260,8 @@ class Reads:
             op.responses[self._me] = op.local
             if self._replica.counts_toward_r(op.partition, op.storage_key, op.local):
                 op.acked.append(self._me)
+            elif self._replica.is_lost(op.partition, op.storage_key):
+                op.count_lost(self._me)
         else:
             self._read_local_hint(op)
         op.untried = self._detector.in_order(self._table.local(op.partition).others)[:]
@@ -316,7 +333,7 @@ class Reads:
         self._target_replicas(op)
         op.is_owner = True
         op.responses = dict(op.remote_rows or {})
-        op.acked = []
+        op.acked, op.lost = [], ()
         op.waiting.clear()
         op.hedged = False
         try:
@@ -466,10 +483,13 @@ class Reads:
         if me in op.acked or not op.is_owner or op.ownership is not table.ownerships[op.partition]:
             return False
         obj = replica.obj(op.storage_key)
-        if not replica.counts_toward_r(op.partition, op.storage_key, obj):
+        if replica.counts_toward_r(op.partition, op.storage_key, obj):
+            op.acked.append(me)
+        elif replica.is_lost(op.partition, op.storage_key):
+            op.count_lost(me)
+        else:
             return False
         op.responses[me] = obj  # `local` is kept, because SAME responses refer to it
-        op.acked.append(me)
         return self._complete_if_quorum(op)
 
     def _retry_with_fallbacks(self, op: GetOperation) -> None:
@@ -514,6 +534,8 @@ class Reads:
             return
         if message.counts:
             op.acked.append(sender)
+        elif message.status == m.LOST_OBJECT:
+            op.count_lost(sender)
         elif sender in op.owners:
             self._unsynced_until[sender] = self._turn.now_ms + UNSYNCED_MS
         if not self._complete_if_quorum(op) and not op.waiting:
@@ -645,6 +667,11 @@ class Reads:
     def respond(self, op: GetOperation) -> None:
         """Send the merged result to the client."""
         op.repairing = False
+        is_lost = op.is_lost if op.lost else False
+        if is_lost and not op.flags & m.ALLOW_LOST:
+            response = Rejected(m.DATA_LOST, m.DATA_LOST_TEXT).response(op.client_req)
+            self.replies.fail(op, response, keep_open=True)
+            return
         superseded = self._replica.superseded_ids
         if superseded and not superseded.keys().isdisjoint(dvv.ids_of(op.result)):
             # The row or hint has changed since it was read. Superseded ids are hidden (D5), so
@@ -682,6 +709,7 @@ class Reads:
             written_ms=dvv.written_ms(visible[0]) if visible else 0,
             last_write_wins=op.last_write_wins,
             expiry_origin=0,
+            lost=is_lost,
         )
         if visible and visible[0][dvv.EXPIRES_MS]:
             reply.expiry_origin = self._visibility.expiry_origin(op.key, visible)

@@ -150,16 +150,16 @@ class Serving:
         ):
             return
         record, counts = self.copy.for_reader(partition, storage_key)
-        if record[:CHECKSUM_BYTES] == message.check:
+        is_lost = not counts and self._replica.is_lost(partition, storage_key)
+        if record[:CHECKSUM_BYTES] == message.check and not is_lost:
             response = m.Fetched(req=message.req, status=SAME, counts=int(counts), obj=b"")
         elif len(record) > self._budget.small_bytes and self._budget.is_over_share(sender):
             self._stats["over_budget"] += 1
             return
         else:
             self._budget.charge_response(sender, len(record), self._turn.step)
-            response = m.Fetched(
-                req=message.req, status=OBJECT, counts=int(counts), obj=record[CHECKSUM_BYTES:]
-            )
+            status, obj = m.LOST_OBJECT if is_lost else OBJECT, record[CHECKSUM_BYTES:]
+            response = m.Fetched(req=message.req, status=status, counts=int(counts), obj=obj)
         self._replies.reply(sender, response, self._turn.step, message.key)
 
     def on_ask_id(self, sender: str, message: m.AskId, sent_at_ms: int) -> None:
@@ -173,6 +173,7 @@ class Serving:
         obj = self.copy.obj(storage_key, self._me in self._table.writers(partition))
         known = self._replica.has_applied(message.put_id, dvv.decode(obj))
         status = self._failback.on_ask_id(sender, message)
+        status |= self._replica.ledger.key_state(storage_key, obj) << m.KEY_STATE_SHIFT
         counts = int(self._replica.counts_toward_r(partition, storage_key, obj))
         if isinstance(message, m.AskIdUnlessSame):
             is_same = encode_record(storage_key, obj)[:CHECKSUM_BYTES] == message.check

@@ -95,7 +95,7 @@ class SiteRead(Operation):
 
     def on_fetched(self, sender: str, message: m.Fetched) -> None:
         """Record a replica's row. An unsynced replica is asked again later."""
-        if sender not in self.waiting or not message.counts:
+        if sender not in self.waiting or not (message.counts or message.status == m.LOST_OBJECT):
             return
         del self.waiting[sender]
         is_same = message.status == m.SAME

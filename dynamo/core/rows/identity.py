@@ -160,7 +160,11 @@ class ReplicaIdentity:
 
     def is_own(self, partition: int, actor: bytes) -> bool:
         """Return whether an actor, current or retired, belongs to this store for the partition."""
-        return actor.startswith(self._own_prefixes(partition, 1 + FORMER_MAX))
+        return actor.startswith(self.known_prefixes(partition))
+
+    def known_prefixes(self, partition: int) -> tuple[bytes, ...]:
+        """The prefixes of a partition's current actors, and of the retired ones on record."""
+        return self._own_prefixes(partition, 1 + FORMER_MAX)
 
     def new_prefixes(self, partition: int) -> tuple[bytes, ...]:
         """The prefixes of a partition's actors that cannot have written before this run."""

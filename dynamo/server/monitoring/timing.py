@@ -33,6 +33,7 @@ _FAILURES = {
     m.TOO_MANY_SIBLINGS: "too_many_siblings",
     m.BAD_CONTEXT: "invalid",
     m.DISK_FULL: "disk_full",
+    m.DATA_LOST: "unavailable",
     m.NOT_READY: "not_ready",
     m.NOT_A_MEMBER: "not_ready",
     m.DENIED: "denied",
