@@ -370,9 +370,11 @@ def abandoned_nodes(plan: reports.Plan) -> list[str]:
     return forced or [change["node"] for change in plan["staged"]]
 
 
-def check_plan(connection: AdminConnection, plan: reports.Plan) -> None:
+def check_plan(
+    connection: AdminConnection, plan: reports.Plan, allow_full_disk: bool = False
+) -> None:
     """Report the risks of too little disk space, and of leaving fewer nodes than replicas."""
-    check_space(connection, plan, can_abort(plan))
+    check_space(connection, plan, can_abort(plan), allow_full_disk)
     leaving = [change["node"] for change in plan["staged"] if change["verb"] == "leave"]
     shrinking = {x["site"] for x in plan["nodes"] if x["node"] in leaving}
     for site in plan["sites"]:

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo.admin import suggest
-from dynamo.admin.consequences import Risk, log_risk
+from dynamo.admin.consequences import Risk, refuse_or_log
 from dynamo.admin.errors import Refused
 from dynamo.admin.releases import (
     NodeReleases,
@@ -79,6 +79,7 @@ class Topology(NamedTuple):
     nodes: dict[str, Address]
     owners: list[tuple[str, ...]]
     sites: tuple[Site, ...] = ()
+    ring_id: tuple[int, ...] | None = None  # see `lineage`; None if the node did not report it
 
     @classmethod
     def of(cls, ring: RingIs) -> Topology:
@@ -89,7 +90,7 @@ class Topology(NamedTuple):
         shares = unpack_owners(ring.owners, list(nodes))
         nodes = {name: nodes[name] for name in sorted(nodes, key=natural_order)}
         settings = ring.cluster, ring.version, ring.n, ring.partitions, ring.r, ring.w
-        return cls(*settings, nodes, shares, tuple(ring.sites))
+        return cls(*settings, nodes, shares, tuple(ring.sites), ring.ring_id)
 
     @property
     def is_multi_site(self) -> bool:
@@ -152,8 +153,8 @@ class AdminConnection:
         return suggest.targeting(self.url, self.key)
 
     def accept_risk(self, risk: Risk) -> None:
-        """Tell the caller of a risk. A subclass may raise Refused to cancel the operation."""
-        log_risk(risk)
+        """Tell the caller of a risk, or raise Refused to cancel the operation."""
+        refuse_or_log(risk)
 
     def resolved_url(self) -> str | None:
         """Return the URL to pass to a client. A subclass may accept other forms of `url`."""

@@ -265,18 +265,20 @@ class RingOperations:
         wait: Seconds | None = None,
         *,
         allow_data_loss: bool = False,
+        allow_full_disk: bool = False,
         progress: ProgressCallback | None = None,
     ) -> ChangeTask:
         """Start a plan's task and return it. With `wait`, wait that long for the task to finish.
 
         Raises Refused if the ring or the staged changes have changed since the plan was made, or if
-        it has a forced removal or lowers a replication factor and `allow_data_loss` is false.
-        Raises Unfinished if the wait times out, in which case the task continues, and TaskEnded if
-        it is aborted or superseded.
+        it has a forced removal or lowers a replication factor and `allow_data_loss` is false. A
+        plan that does not fit on a disk needs `allow_full_disk`, unless it removes or replaces a
+        node that is down. Raises Unfinished if the wait times out, in which case the task
+        continues, and TaskEnded if it is aborted or superseded.
         """
         if not isinstance(plan, ChangePlan):
             raise ConfigurationError(f"plan must be the result of plan(), not {plan!r}")
-        _check_flags(allow_data_loss=allow_data_loss)
+        _check_flags(allow_data_loss=allow_data_loss, allow_full_disk=allow_full_disk)
         timeout = None if wait is None else _seconds("wait", wait)
         connection, report = self._connection, _callback(progress)
         with connection.suggestions():
@@ -296,7 +298,7 @@ class RingOperations:
                     hint="Review plan.lowered, and pass allow_data_loss=True",
                     code="needs_confirmation",
                 )
-            changes.check_plan(connection, current)
+            changes.check_plan(connection, current, allow_full_disk)
             task_id = changes.commit_plan(connection, contact, current)["task"]
             if timeout is None:
                 return _change_task(fetch_task(connection, task_id))
@@ -307,12 +309,13 @@ class RingOperations:
         wait: Seconds,
         *,
         allow_data_loss: bool = False,
+        allow_full_disk: bool = False,
         progress: ProgressCallback | None = None,
     ) -> ChangeTask | None:
         """Commit all staged changes, and wait as `commit` does. It is safe to call again.
 
-        If nothing is staged, this waits for the latest running task, or returns None. With
-        `allow_data_loss`, it accepts the same risks as `commit`.
+        If nothing is staged, this waits for the latest running task, or returns None.
+        `allow_data_loss` and `allow_full_disk` accept the same risks as in `commit`.
         """
         timeout, connection, report = _seconds("wait", wait), self._connection, _callback(progress)
         try:
@@ -321,7 +324,13 @@ class RingOperations:
             if refusal.code != "nothing_staged":
                 raise
         else:
-            return self.commit(plan, wait, allow_data_loss=allow_data_loss, progress=progress)
+            return self.commit(
+                plan,
+                wait,
+                allow_data_loss=allow_data_loss,
+                allow_full_disk=allow_full_disk,
+                progress=progress,
+            )
         with connection.suggestions():
             task_id = running_task(connection, changes.choose_contact(connection))
             return self._await(task_id, timeout, report) if task_id else None

@@ -21,6 +21,7 @@ from dynamo.admin.changes import (
     stage_change,
 )
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.consequences import Risk
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.progress import wait_until
 from dynamo.admin.tasks import filling_sites
@@ -44,9 +45,21 @@ class ChangeFailed(DynamoError, RuntimeError):
 class _LocalConnection(AdminConnection):
     """A connection over a local ring's own transport, which ignores DYNAMO_URL and DYNAMO_KEY."""
 
-    def __init__(self, transport: AdminTransport, timeout: float) -> None:
+    def __init__(
+        self, transport: AdminTransport, nodes: Mapping[str, Address], timeout: float
+    ) -> None:
         super().__init__(None, timeout)
+        self._nodes = nodes
         self._transport = transport
+
+    def nodes(self) -> dict[str, Address]:
+        return dict(self._nodes)
+
+    def accept_risk(self, risk: Risk) -> None:
+        if risk.flag:
+            hint = f"To accept this risk, call apply({risk.flag}=True) on a dynamo.admin client"
+            raise ChangeFailed(f"{risk}. The change remains staged", hint=hint)
+        super().accept_risk(risk)
 
 
 class RingChange:
@@ -55,7 +68,7 @@ class RingChange:
     def __init__(
         self, transport: AdminTransport, nodes: Mapping[str, Address], timeout: float
     ) -> None:
-        self._connection = _LocalConnection(transport, max(1.0, timeout))
+        self._connection = _LocalConnection(transport, nodes, max(1.0, timeout))
         self._nodes = nodes
         self._timeout = timeout
         self._deadline = time.monotonic() + timeout

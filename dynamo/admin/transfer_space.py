@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import QUERY_TIMEOUT_S, AdminConnection
-from dynamo.admin.consequences import Risk
+from dynamo.admin.consequences import FULL_DISK, Risk
 from dynamo.client.errors import AccessDenied
 from dynamo.client.formatting import join_words, natural_order, size_text
 from dynamo.core.base import reports
@@ -151,8 +151,10 @@ def unchecked_notes(plan: reports.Plan) -> list[str]:
     ]
 
 
-def check_space(connection: AdminConnection, plan: reports.Plan, can_abort: bool) -> None:
-    """Report the risk of a plan that does not fit."""
+def check_space(
+    connection: AdminConnection, plan: reports.Plan, can_abort: bool, is_allowed: bool = False
+) -> None:
+    """Report the risk of a plan that does not fit. It needs a flag, unless it is a recovery."""
     if not (shortages := list(filter(_missing_bytes, plan.get("space", ())))):
         return
     names = [name for space in shortages for name in space["nodes"]]
@@ -167,7 +169,16 @@ def check_space(connection: AdminConnection, plan: reports.Plan, can_abort: bool
             ". A rollback may not free a full disk, so start it early: "
             f"{suggest.command('tasks', abort=True)}"
         )
-    connection.accept_risk(Risk(effect, way_back))
+    needs_flag = not is_allowed and not _is_recovery(connection, plan)
+    connection.accept_risk(Risk(effect, way_back, FULL_DISK if needs_flag else ""))
+
+
+def _is_recovery(connection: AdminConnection, plan: reports.Plan) -> bool:
+    """Whether a plan removes a node, or replaces one that is down."""
+    if any(change["verb"] == "remove" for change in plan["staged"]):
+        return True
+    replaced = {change["node"] for change in plan["staged"] if change["verb"] == "replace"}
+    return bool(replaced and replaced & connection.reported_down(connection.nodes()))
 
 
 # --- during a change ------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from dynamo.admin import suggest
+from dynamo.admin.consequences import MIXED_BACKUPS, Risk
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import ProgressCallback, ignore_progress, start_step
 from dynamo.backups import restore
@@ -65,6 +66,7 @@ class RestoreJob:
         self.problems: list[str] = []  # what is corrupt
         self.warnings: list[str] = []  # what is known to go wrong
         self.notes: list[str] = []  # what cannot be checked
+        self.risk: Risk | None = None  # the caller must accept it before `run`
         self._convert: restore.Converter | None = None
 
     @property
@@ -88,10 +90,12 @@ class RestoreJob:
             self._accept_problems(force)
         self._convert = restore.separate_ring_converter(backup, settings, self._file)
         if others := restore.other_runs(backup, self.note, settings.data_dir):
-            self.warnings.append(
+            self.risk = Risk(
                 f"this backup is not from the same run as {join_words(map(str, others))}. A ring "
                 "restored from several runs can lack keys that moved between nodes, and regain "
-                "deleted ones: restore all nodes from one run"
+                "deleted ones",
+                "Restore all nodes from one run",
+                MIXED_BACKUPS,
             )
         if not self.is_separate:
             self._check_duplicates(allow_duplicate)

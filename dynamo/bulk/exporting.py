@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.consequences import Risk
+from dynamo.admin.consequences import OVERWRITE, Risk
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance, ProgressCallback, ProgressReport
 from dynamo.admin.repair import corrupt_keys, permanent_losses
@@ -59,7 +59,7 @@ class ExportJob:
         self._position: Position | None = None
         self._complete = False
         tag = self._raw.tag()
-        self._origin = ExportOrigin.of(running_ring(connection, ring.cluster, tag), match)
+        self._origin = ExportOrigin.of(running_ring(connection, ring, tag), match)
         self.scope = ExportScope(ring.cluster, tag, ring.partitions, match, r in (1, "one"))
         self.totals = ExportTotals()
         self.gaps: list[str] = []
@@ -90,7 +90,7 @@ class ExportJob:
         if not self.totals.keys and file.replaces_keys:
             effect = f"no key was found, so this replaces {file.path} with an empty export"
             way_back = "If the ring, bucket or prefix is wrong, export again with the right one"
-            risk = Risk(effect, way_back)
+            risk = Risk(effect, way_back, OVERWRITE)
         if risk:
             try:
                 self._connection.accept_risk(risk)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.consequences import Risk
+from dynamo.admin.consequences import OTHER_BUCKETS, Risk
 from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.admin.repair import LossRecovery
 from dynamo.bulk.export_markers import MarkerCheck
@@ -208,7 +208,8 @@ class ImportJob:
                 f"line {held[0].position.line:,} names the bucket {key_text(bucket)}, so it is "
                 "written there. --bucket applies only to records that name none, and --into to all"
             )
-            connection.accept_risk(Risk(effect, f"To undo the import, run: {undo}"))
+            way_back = f"Only a backup can undo the import, with: {undo}"
+            connection.accept_risk(Risk(effect, way_back, OTHER_BUCKETS))
             importer.store(chain(held, items), may_block)
 
     def _rows(self, progress: ProgressCallback) -> Iterator[Row]:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from dynamo.admin import suggest
-from dynamo.admin.consequences import Risk
+from dynamo.admin.consequences import REIMPORT, Risk
 from dynamo.bulk.import_items import ImportItem
 from dynamo.client.api.raw import Raw, StoredKey
 from dynamo.client.calls.batch import Flow
@@ -63,5 +63,6 @@ def reimport_risk(bucket: bytes) -> Risk:
         f"the bucket {key_text(bucket)} already has keys. If it has changed since an earlier "
         "import from Redis, this overwrites newer values and brings back deleted keys, which "
         "undoes logouts. Finishing an interrupted import is safe",
-        f"To undo the import, run: {undo}",
+        f"Only a backup can undo the import, with: {undo}",
+        REIMPORT,
     )

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.consequences import Risk, unsafe
+from dynamo.admin.consequences import OTHER_RING, Risk, unsafe
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.backups.ring_identity import RingIdentity, running_ring
@@ -73,7 +73,7 @@ def open_rollback(
     all_up = not unreachable and len(ring.nodes) >= ring.n
     client = connection.client(timeout=connection.timeout or CALL_S, tries=CALL_TRIES, w="quorum")
     raw = Raw(client)
-    identity = running_ring(connection, ring.cluster, raw.tag())
+    identity = running_ring(connection, ring, raw.tag())
     with scratch_database() as scratch:
         reverter = Reverter(raw, scratch, source.selection, all_up)
         yield RollbackJob(reverter, source, delete_new, identity, connection.accept_risk)
@@ -150,7 +150,7 @@ class RollbackJob:
                 f"the source is from another ring, {named} {join_words(names)}. A rollback "
                 f"overwrites keys with that ring's values{deletes}"
             )
-            yield Risk(effect, way_back)
+            yield Risk(effect, way_back, OTHER_RING)
         if self._source.is_prefix_unknown and self._delete_new:
             effect = (
                 "the export does not record its prefix. If it had one, --delete-new deletes every "

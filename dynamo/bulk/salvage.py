@@ -6,9 +6,11 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.backups.keys import SalvageTotals, merged_keys
-from dynamo.backups.ring_identity import RingIdentity, stored_ring
+from dynamo.backups.ring_identity import stored_ring
 from dynamo.backups.salvage import UnreadableData
 from dynamo.backups.stores import find_stores, open_stores, time_of_stores
 from dynamo.bulk.export_markers import ExportOrigin, MarkedOutput
@@ -36,7 +38,7 @@ def salvage_keys(
         missing = UnreadableData.of(readers, progress)
         ring = stored_ring(readers.values())
         # The last line is then that of an export without an access key.
-        origin = ExportOrigin(RingIdentity(ring.name, ring.tag) if ring and ring.tag else ring)
+        origin = ExportOrigin(replace(ring, id="") if ring and ring.tag else ring)
         output.finish(totals.keys, missing.any or bool(totals.corrupt_keys), origin)
         totals.bytes += output.added_bytes
         return totals, missing

@@ -12,6 +12,7 @@ import pytest
 
 import dynamo
 from dynamo import admin
+from dynamo.admin.changes import check_plan
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import wait_until
 from dynamo.admin.transfer_space import (
@@ -103,9 +104,33 @@ def test_an_unknown_disk_is_a_note_but_no_risk(caplog) -> None:
 @pytest.mark.parametrize("can_abort", [False, True])
 def test_a_change_needs_a_margin(caplog, room, count, can_abort) -> None:
     spaces = [{"nodes": ["n1"], "bytes": 100, "room_bytes": room}]
-    check_space(AdminConnection(None, None), {"space": spaces}, can_abort)
+    check_space(AdminConnection(None, None), {"space": spaces}, can_abort, is_allowed=True)
     assert len(space_warnings(spaces)) == len(caplog.records) == count
     assert ("--abort" in caplog.text) == bool(count and can_abort)
+
+
+@pytest.mark.parametrize(
+    ("verb", "node", "is_refused"),
+    [
+        ("join", "n1", True),
+        ("replace", "n2", True),
+        ("replace", "n3", False),
+        ("remove", "n3", False),
+    ],
+)
+def test_a_change_that_does_not_fit_is_refused_unless_it_is_a_recovery(
+    monkeypatch, caplog, verb, node, is_refused
+) -> None:
+    connection = AdminConnection(None, None)
+    monkeypatch.setattr(connection, "nodes", dict)
+    monkeypatch.setattr(connection, "reported_down", lambda _: {"n3"})
+    spaces = [{"nodes": ["n1"], "bytes": 100, "room_bytes": 0}]
+    plan = {"space": spaces, "staged": [{"verb": verb, "node": node}], "nodes": [], "sites": []}
+    if is_refused:
+        with pytest.raises(admin.Refused, match="allow_full_disk=True"):
+            check_plan(connection, plan)
+    check_plan(connection, plan, allow_full_disk=is_refused)
+    assert len(caplog.records) == 1
 
 
 @pytest.mark.parametrize(
@@ -172,8 +197,11 @@ def test_a_join_that_does_not_fit_is_reported_at_every_step(
         declined = run(f"cluster commit {plan['plan']}", typed="no")
         assert declined.has_asked
         assert declined.code == exits.REFUSED
+        assert "--allow-full-disk" in run("cluster commit --yes").err
+        with pytest.raises(admin.Refused, match="allow_full_disk"):
+            client.commit(client.plan())
 
-        task = client.commit(client.plan())
+        task = client.commit(client.plan(), allow_full_disk=True)
         assert "disk space on n4" in caplog.text
         abort = f"tasks {task.id} --abort"
 
@@ -185,6 +213,7 @@ def test_a_join_that_does_not_fit_is_reported_at_every_step(
             assert wait_until(lambda: names_abort(command), 60, 0.1), command  # noqa: B023
         succeed(f"{abort} --wait --timeout 60s")
         assert run("tasks --resume", typed="no").has_asked
+        assert run("tasks --resume --yes").code == exits.REFUSED
         set_free_space(disk, 300 * MIB)
         assert wait_until(lambda: "warn" not in run("tasks --resume --dry-run").err, 60, 0.1)
         succeed("tasks --resume --wait --timeout 60s")

@@ -210,12 +210,17 @@ def test_a_backup_in_the_place_of_the_temporary_directory_is_kept(capsys: Out) -
     assert (draft / "backup.json").exists()
 
 
-def test_parts_of_different_runs_in_one_directory_are_reported(capsys: Out) -> None:
+def test_parts_of_different_runs_in_one_directory_are_refused(capsys: Out) -> None:
     assert not run_json(capsys, *RESTORE, "--dry-run")["warnings"]
     shutil.rmtree("saved/n2")
     shutil.copytree("later/n2", "saved/n2")
-    (warning,) = run_json(capsys, *RESTORE, "--dry-run")["warnings"]
+    out, _ = run_text(capsys, *RESTORE, "--dry-run", "--json")
+    (warning,) = json.loads(out)["warnings"]
     assert "saved/n2" in warning
+    before = contents()
+    _, err = run_text(capsys, *RESTORE, code=exits.REFUSED)
+    assert "--allow-mixed-backups" in err
+    assert contents() == before
 
 
 def test_a_neighbour_that_was_just_restored_from_another_run_is_reported(
@@ -224,7 +229,8 @@ def test_a_neighbour_that_was_just_restored_from_another_run_is_reported(
     def warnings(run: str, name: str) -> list[str]:
         monkeypatch.setenv("DYNAMO_NODE_DATA_DIR", str(tmp_path / name))
         argv = "restore", f"{run}/{name}", "-c", f"ring/{name}/node.toml"
-        return list(run_json(capsys, *argv)["warnings"])
+        out, _ = run_text(capsys, *argv, "--allow-mixed-backups", "--json")
+        return list(json.loads(out)["warnings"])
 
     assert not warnings("later", "n1")
     assert warnings("saved", "n2")

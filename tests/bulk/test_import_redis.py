@@ -73,6 +73,7 @@ def copy(port, kv, capsys):
     """Import into the bucket `kv`, and return the JSON result."""
 
     def copy(*options, url=f"redis://127.0.0.1:{port}", code=exits.OK):
+        options += ("--allow-reimport",)
         out, err = run_text(capsys, "import", url, "-b", kv.name, *options, "--json", code=code)
         assert not err or "already has keys" in json.loads(err)["warning"]
         result = json.loads(out)
@@ -393,6 +394,9 @@ def test_a_second_import_asks_before_it_undoes_a_change(redis, port, kv, tmp_pat
     outcome = run(line, typed="no")
     assert (outcome.has_asked, outcome.code) == (is_risk, exits.REFUSED if is_risk else exits.OK)
     if is_risk:
+        outcome = run(f"{line} --yes")
+        assert (outcome.code, "--allow-reimport" in outcome.err) == (exits.REFUSED, True)
         assert contents(kv) == changed
-        assert succeed(line).err.startswith(f"Warning: the bucket {kv.name} already has keys")
+        warning = succeed(f"{line} --allow-reimport").err
+        assert warning.startswith(f"Warning: the bucket {kv.name} already has keys")
     assert kv["a"] == ("1" if is_dump else b"1")

@@ -1,4 +1,4 @@
-"""Backups and exports name their ring, and a rollback warns before it trusts another source."""
+"""Backups and exports name their ring, and a rollback refuses those of another ring."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 import dynamo
+from dynamo.admin.connection import Topology
 from dynamo.backups.ring_identity import RingIdentity
 from dynamo.cli.common.exits import OK, REFUSED
 from tests.support.builds import releases
@@ -19,6 +21,7 @@ from tests.support.rings.processes.operator_ring import ring, run, succeed  # no
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 SOURCES = ("backup", "backup/n1", "export.jsonl.gz", "salvaged.jsonl")
+UNKNOWN = "does not name its ring"
 
 
 @pytest.fixture(scope="module")
@@ -59,8 +62,12 @@ def test_a_source_from_another_ring_is_a_risk(prod, source):
         assert (outcome.code, "from another ring" in outcome.err) == (REFUSED, True)
     drill = run(f"rollback staging/{source} --dry-run", typed="no")
     assert (drill.code, drill.has_asked, "from another ring" in drill.err) == (OK, False, True)
+    line = f"rollback staging/{source} --delete-new --yes"
+    for outcome in run(line), run(line, typed="yes"), run(f"{line} --json"):
+        assert (outcome.code, "--allow-other-ring" in outcome.err) == (REFUSED, True)
+    assert json.loads(outcome.err)["code"] == "needs_confirmation"
     assert succeed("scan").out == "prod\n"
-    result = json.loads(succeed(f"rollback staging/{source} --delete-new --yes --json").out)
+    result = json.loads(succeed(f"{line} --allow-other-ring --json").out)
     assert "from another ring" in result["warnings"][0]
     assert succeed("scan").out == "staging\n"
 
@@ -71,15 +78,33 @@ def test_an_export_asks_before_it_replaces_one_of_another_ring_or_of_an_unknown_
         assert run(f"export {file}", typed="no").code == REFUSED
 
 
-def test_an_export_that_names_no_ring_causes_no_warning(prod):
+def test_an_export_that_names_no_ring_causes_only_a_warning(prod):
     source = rewritten("staging/salvaged.jsonl", "ring")
-    assert "Warning" not in succeed(f"rollback {source} --delete-new --yes").err
+    assert UNKNOWN in succeed(f"rollback {source} --delete-new --yes").err
+    assert succeed("scan").out == "staging\n"
+
+
+def test_a_ring_with_the_same_secret_and_another_id_is_another_ring(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    sources = "saved", "export.jsonl", "salvaged.jsonl"
+    with dynamo.local(nodes=1, partitions=4, path="ring") as local:
+        monkeypatch.setenv("DYNAMO_URL", local.url)
+        succeed("put old 1", "backup saved --fetch", "export export.jsonl")
+        Path("salvaged.jsonl").write_text(succeed("salvage saved").out)
+        for source in sources:
+            assert "Warning" not in succeed(f"rollback {source} --yes").err
+        real = Topology.of
+        monkeypatch.setattr(Topology, "of", lambda x: real(replace(x, ring_id=(1 << 62,))))
+        for source in sources:
+            outcome = run(f"rollback {source} --yes")
+            assert (outcome.code, "--allow-other-ring" in outcome.err) == (REFUSED, True)
+        succeed("delete old", "import export.jsonl", "get old")
 
 
 def test_deleting_new_keys_is_a_risk_if_the_export_records_no_prefix(prod):
     source = rewritten("prod/salvaged.jsonl", "export_start", "export_end")
     succeed("put new 1")
-    assert "Warning" not in succeed(f"rollback {source} --yes").err
+    assert "its prefix" not in succeed(f"rollback {source} --yes").err
     outcome = run(f"rollback {source} --delete-new", typed="default")
     assert (outcome.code, "does not record its prefix" in outcome.err) == (REFUSED, True)
     succeed("get new")
@@ -103,8 +128,23 @@ def test_rings_differ_only_if_that_is_known(other, differs):
     assert RingIdentity("shop", "tag", "id").differs_from(RingIdentity(*other)) == differs
 
 
+@pytest.mark.parametrize(
+    ("one", "other", "differs"),
+    [
+        (("a", "b"), ("b", "c"), False),
+        (("a",), ("b",), True),
+        (("a",), (), True),
+        ((), (), False),
+        (("a",), None, False),
+    ],
+)
+def test_rings_with_one_secret_differ_if_both_ids_are_known(one, other, differs):
+    first, second = (RingIdentity("shop", "tag", "id", origin) for origin in (one, other))
+    assert first.differs_from(second) == second.differs_from(first) == differs
+
+
 @pytest.mark.heavy
-def test_an_export_that_does_not_name_its_ring_causes_no_warning(prod):
+def test_an_export_of_an_earlier_release_needs_no_flag(prod):
     """0.9.0 wrote such exports."""
 
     def previous(line: str) -> str:
@@ -115,7 +155,7 @@ def test_an_export_that_does_not_name_its_ring_causes_no_warning(prod):
     previous("export previous.jsonl --yes")
     for line in "import previous.jsonl", "rollback previous.jsonl --prefix p --delete-new --yes":
         succeed("delete prod")
-        assert "Warning" not in succeed(line).err
+        assert (UNKNOWN in succeed(line).err) == line.startswith("rollback")
         assert succeed("get prod").out == "1\n"
     assert "export_end" in (text := Path("previous.jsonl").read_text())
     assert '"ring"' not in text

@@ -222,14 +222,16 @@ def test_a_rollback_deletes_nothing_outside_the_prefix_of_its_export(shop, sourc
     assert shop.get_many([*DATA, "cart:new"]).found == DATA
 
 
-def test_an_import_warns_before_it_writes_to_another_bucket_than_the_given_one(shop):
+def test_an_import_needs_a_flag_to_write_to_another_bucket_than_the_given_one(shop):
     shop.delete("cart:1")
     assert_asks("import old.jsonl -b scratch", "names the bucket shop")
+    assert_refused("import old.jsonl -b scratch --yes", "--allow-other-buckets")
     assert "20 written" in succeed("import old.jsonl --into scratch").err
     assert "20 already present" in succeed("import old.jsonl --into scratch").err
     assert succeed("get cart:1 -b scratch").out == "1\n"
     assert shop.get("cart:1") is None
-    assert succeed("import old.jsonl -b scratch").err.startswith("Warning: line 1 names")
+    warning = succeed("import old.jsonl -b scratch --allow-other-buckets").err
+    assert warning.startswith("Warning: line 1 names")
     assert shop.get("cart:1") == 1
 
 
@@ -238,6 +240,7 @@ def test_an_empty_export_asks_before_it_replaces_a_file_with_keys(shop, file):
     succeed(f"export {file} -b shop")
     before = files()
     assert_asks(f"export {file} -b typo", f"replaces {file} with an empty export")
+    assert_refused(f"export {file} -b typo --yes", "--allow-overwrite")
     assert files() == before
     assert run(f"export {file} -b typo", typed="yes").code == OK
     again = run(f"export {file} -b typo", typed="no")

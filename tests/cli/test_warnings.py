@@ -177,11 +177,11 @@ def test_every_single_valued_option_is_reported_if_it_has_two_values():
             assert repeated(command, first, last, "b") == []
 
 
-def test_a_repeated_selection_asks_before_a_bulk_change_and_still_uses_the_last_value():
+def test_a_repeated_selection_is_refused_for_a_bulk_change_and_otherwise_uses_the_last_value():
     succeed("put a1 1 -b twice", "put b1 1 -b twice")
     clear = "bucket clear twice --prefix a --prefix b"
-    outcome = run(clear, typed="twice")
-    assert (outcome.code, outcome.has_asked) == (REFUSED, True)
-    assert succeed(f"{clear} --yes").err.startswith("Warning: --prefix was given several values")
+    for outcome in run(clear, typed="twice"), run(f"{clear} --yes"):
+        assert (outcome.code, "--prefix was given several values" in outcome.err) == (REFUSED, True)
     outcome = run("scan -bother -b twice", typed="no")
-    assert (outcome.code, outcome.out, outcome.has_asked) == (OK, "a1\n", False)
+    assert (outcome.code, outcome.has_asked) == (OK, False)
+    assert sorted(outcome.out.split()) == ["a1", "b1"]

@@ -14,7 +14,7 @@ from dynamo.admin.errors import Refused
 from dynamo.cli.bulk.listing import Listing
 from dynamo.cli.bulk.progress import single_display
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.changing import YES
+from dynamo.cli.common.changing import ALLOW_OVERWRITE, YES
 from dynamo.cli.common.shared import BUCKET, GROUP, Level, Shell, command
 from dynamo.client.formatting import escaped, join_words, key_json, natural_order, plural, size_text
 
@@ -173,6 +173,7 @@ def _print_command(shell: Shell, text: str, line: str) -> None:
 )
 @click.option("--restart", is_flag=True, help="Discard FILE.partial and start over.")
 @R
+@ALLOW_OVERWRITE
 @YES
 def export(
     shell: Shell,
@@ -191,8 +192,9 @@ def export(
     wrapped losslessly: {"b64": ...} for bytes and {"raw": ...} for other types.
     Bucket properties are not exported.
 
-    FILE is never an access key, a secret or a node's file. At a terminal, the command asks before
-    it replaces anything but an export of the same ring and buckets, or if the new export is empty.
+    FILE is never an access key, a secret or a node's file. An export replaces one of the same ring
+    and buckets. To replace any other file, or to replace keys with an empty export, add
+    --allow-overwrite or confirm at a terminal.
     """
     from dynamo.admin.output_files import refuse_protected
     from dynamo.bulk.exporting import ExportJob

@@ -10,6 +10,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from dynamo.admin.consequences import OTHER_BUCKETS, REIMPORT
 from dynamo.admin.errors import Refused
 from dynamo.bulk import records
 from dynamo.bulk.import_items import ImportItem, RecordPosition, RecordProblems
@@ -21,7 +22,7 @@ from dynamo.cli.bulk.progress import single_display
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import YES
 from dynamo.cli.common.file_options import file_options
-from dynamo.cli.common.shared import DURATION, Shell, command, repeat_command
+from dynamo.cli.common.shared import DURATION, Shell, allow, command, repeat_command
 from dynamo.client.api.raw import LenientCoder
 from dynamo.client.formatting import (
     duration_text,
@@ -44,7 +45,7 @@ PREVIEWED = 5
 PEM_FILE = click.Path(exists=True, dir_okay=False)
 # The parameters that apply to an import from a Redis server.
 FOR_REDIS = {"file", "bucket", "dry_run", "redis_ca", "redis_cert", "redis_key"}
-FOR_REDIS |= {"as_json", "url", "timeout", "yes"}
+FOR_REDIS |= {"as_json", "url", "timeout", "yes", REIMPORT}
 
 
 @command(
@@ -111,6 +112,8 @@ FOR_REDIS |= {"as_json", "url", "timeout", "yes"}
 @click.option("--from-line", type=click.IntRange(min=1), metavar="N", help="Start at line N.")
 @click.option("--from-record", type=click.IntRange(min=1), metavar="N", help="Start at record N.")
 @file_options
+@allow(OTHER_BUCKETS, "With --bucket, accept records that name another bucket.")
+@allow(REIMPORT, "Import from Redis even if the bucket already has keys, and differs from it.")
 @YES
 def import_(
     shell: Shell,
@@ -140,7 +143,7 @@ def import_(
 
     If FILE is a URL of the form redis://[USER@]HOST[:PORT][/DB], or rediss:// for TLS, copies the
     strings of that Redis database with their TTLs. The password is read from REDISCLI_AUTH or the
-    URL. It warns first if the bucket has changed since an earlier import. Requires
+    URL. A bucket that has changed since an earlier import needs --allow-reimport. Requires
     dynamo-ring[redis]; see `dynamo docs import#moving-from-redis`.
     """
     tls = TlsFiles(redis_ca, redis_cert, redis_key)
@@ -220,9 +223,11 @@ def _store(shell: Shell, file: str, job: ImportJob) -> int:
         result = job.store(shell.connection, progress)
     stopped = "Interrupted" if result.interrupted else result.error
     by_record = job.source.format == "json" or job.start.record > 1
+    has_redis_keys = job.redis_database is not None and result.written > 0
     resume = repeat_command(
         from_line=None if by_record else result.resume_at.line,
         from_record=result.resume_at.record if by_record else None,
+        allow_reimport=REIMPORT in shell.allowed or has_redis_keys,
     )
     fields: dict[str, Any] = {
         "written": result.written,

@@ -41,10 +41,11 @@ def import_redis(shell: Shell, url: str, bucket: str | None, tls: TlsFiles, dry_
         if source.is_replica:
             shell.warn("this server is a replica, so it may lack keys or have old values.")
         job = RedisImport(source, shell.connection, name)
-        stopped, code = None, exits.OK
+        stopped, code, is_checked = None, exits.OK, False
         try:
             with shell.progress_callback() as progress:
                 check_bucket(source, shell.connection, name, progress)
+                is_checked = True
                 advance = start_step(progress, "keys", source.key_counts.get(address.database))
                 (job.check if dry_run else job.store)(advance)
         except KeyboardInterrupt:
@@ -56,7 +57,8 @@ def import_redis(shell: Shell, url: str, bucket: str | None, tls: TlsFiles, dry_
     else:
         _report(shell, source, job, name, dry_run)
     if stopped:
-        advice = "The import is incomplete, and can safely be repeated."
+        flag = " with --allow-reimport" if is_checked and not dry_run else ""
+        advice = f"The import is incomplete, and can safely be repeated{flag}."
         shell.notify(f"Stopped: {escaped(stopped).rstrip('.')}. {advice}")
     return code or (exits.FAILED if job.skipped.counts else exits.OK)
 

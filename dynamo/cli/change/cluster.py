@@ -40,7 +40,14 @@ from dynamo.admin.errors import Refused
 from dynamo.admin.progress import ignore_progress
 from dynamo.admin.tasks import running_task
 from dynamo.cli.common import show
-from dynamo.cli.common.changing import DRY_RUN, YES, check_dry_run, confirm, print_staged
+from dynamo.cli.common.changing import (
+    ALLOW_FULL_DISK,
+    DRY_RUN,
+    YES,
+    check_dry_run,
+    confirm,
+    print_staged,
+)
 from dynamo.cli.common.shared import Shell, command, group
 from dynamo.client.formatting import escaped, join_words, plural
 from dynamo.core.base import reports
@@ -553,6 +560,7 @@ def _host_warnings(shell: Shell, contact: ContactNode) -> list[str]:
 @click.option("--wait", is_flag=True, help="Wait for the task, as `dynamo tasks --wait` does.")
 @IF_NEEDED
 @DRY_RUN
+@ALLOW_FULL_DISK
 @YES
 def commit(
     shell: Shell, plan: str, wait: bool, if_needed: bool, dry_run: bool, yes: bool
@@ -563,6 +571,8 @@ def commit(
     nothing is applied. A plan that may lose data is shown first and must be confirmed by typing the
     node names. One that lowers a replication factor is also shown and must be confirmed. Every
     warning of the plan is printed. A plan that would end a quorum while a node is down is refused.
+    One that does not fit on a disk needs --allow-full-disk or a confirmation at a terminal, unless
+    it removes or replaces a node that is down.
 
     With --if-needed and no PLAN, it is not an error if nothing is staged, and --wait then waits for
     a task that is still running.

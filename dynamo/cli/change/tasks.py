@@ -30,7 +30,7 @@ from dynamo.admin.tasks import (
 )
 from dynamo.admin.transfer_space import check_space, space_warnings, unchecked_notes
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.changing import DRY_RUN, YES, check_dry_run
+from dynamo.cli.common.changing import ALLOW_FULL_DISK, DRY_RUN, YES, check_dry_run
 from dynamo.cli.common.progress import ProgressDisplay
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.errors import DynamoError
@@ -57,6 +57,7 @@ Task = reports.Task
 @click.option("--abort", is_flag=True, help="Roll the task back as far as possible.")
 @click.option("--resume", is_flag=True, help="Resume an aborted task.")
 @DRY_RUN
+@ALLOW_FULL_DISK
 @YES
 def tasks(
     shell: Shell, task: str, wait: bool, abort: bool, resume: bool, dry_run: bool, yes: bool
@@ -66,6 +67,7 @@ def tasks(
     ID can be a prefix. It defaults to the running task, or the last aborted one with --resume. With
     --wait, exits with 0 when the task is done, 9 if it was aborted or superseded, and 7 after
     --timeout. --abort and --resume ask at a terminal if a node lacks the disk space for them.
+    Elsewhere, --resume then needs --allow-full-disk.
     """
     if abort and resume:
         raise click.UsageError("--abort cannot be used with --resume")
@@ -199,7 +201,7 @@ def _abort_or_resume(
             shell.add_warnings(warnings)
             shell.notify(show.notes((("warn", "yellow"), text) for text in warnings))
         if not dry_run:
-            check_space(shell.connection, plan, can_abort(plan))
+            check_space(shell.connection, plan, can_abort(plan), is_allowed=verb == "abort")
     if dry_run:
         check_dry_run(shell, contact, verb, {"task": name})
         if shell.json:

@@ -8,20 +8,23 @@ from typing import Any
 import click
 
 from dynamo.admin.changes import ContactNode, check_change, describe_change
+from dynamo.admin.consequences import FULL_DISK, OVERWRITE
 from dynamo.admin.errors import Refused
 from dynamo.cli.common import show
-from dynamo.cli.common.shared import Shell
+from dynamo.cli.common.shared import Shell, allow
 from dynamo.client.formatting import natural_order
 from dynamo.core.base import reports
 
 DRY_RUN = click.option("--dry-run", is_flag=True, help="Show what would be done without doing it.")
 YES = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
+ALLOW_FULL_DISK = allow(FULL_DISK, "Start the change even if a node lacks the disk space for it.")
+ALLOW_OVERWRITE = allow(OVERWRITE, "Replace an output file that has other contents.")
 
 
 def confirm(shell: Shell, word: str, yes: bool, what: str) -> None:
     """Require the user to type `word`, unless --yes was given.
 
-    Unlike `Shell.accept_risk`, this refuses without a terminal. The answer also covers later risks.
+    This refuses without a terminal. The answer also covers later risks that have no flag.
     """
     if yes:
         return

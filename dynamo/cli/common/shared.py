@@ -25,7 +25,7 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.consequences import Risk
+from dynamo.admin.consequences import Risk, unsafe
 from dynamo.admin.errors import AdminError, Refused
 from dynamo.cli.common import empty_arguments, key_types, show
 from dynamo.cli.common.guesses import unknown_command
@@ -42,6 +42,8 @@ if TYPE_CHECKING:
     from dynamo.client.api.blocking import Bucket
 
 CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
+# The commands that delete or overwrite the keys that their options select.
+BULK_CHANGES = ("bucket clear", "bucket set", "import", "quarantine", "rollback")
 
 
 class Shell:
@@ -55,7 +57,10 @@ class Shell:
         self.group: str | bytes | None = None  # from --group
         self.always_available: bool | None = None  # from --always-available; None: as in the URL
         self.degraded = False  # a result lacked a quorum
-        self.is_confirmed = False  # by --yes, --dry-run or an earlier confirmation
+        self.skips_questions = False  # by --yes
+        self.is_confirmed = False  # by an earlier answer
+        self.is_dry_run = False
+        self.allowed: set[str] = set()  # the flags that were given to accept a risk
         self._warnings: list[str] = []  # those that no JSON object or question has included yet
         self._risks: set[str] = set()  # the warnings that were printed as JSON objects of their own
         self._closing_warnings: list[str] = []
@@ -226,12 +231,20 @@ class Shell:
             return terminal.answers.readline().strip() == word
 
     def accept_risk(self, risk: Risk) -> None:
-        """Warn of a risk. At a terminal, raise Refused unless the user confirms it."""
+        """Warn of a risk, and ask at a terminal. Raises Refused unless it is accepted.
+
+        A risk that has a flag needs that flag or an answer, so --yes does not accept it.
+        """
         from dynamo.cli.common.progress import hidden_bars
 
+        is_accepted = self.is_dry_run or risk.flag in self.allowed
+        is_skipped = self.skips_questions or (self.is_confirmed and not risk.flag)
+        will_ask = not is_accepted and not is_skipped and self.can_ask
+        if risk.flag and not is_accepted and not will_ask:
+            raise risk.refusal(f"add {option_of(risk.flag)}")
         with hidden_bars():
             self.warn(risk)
-            if self.can_ask and not self.is_confirmed and not self.ask("yes"):
+            if will_ask and not self.ask("yes"):
                 raise Refused("the command was cancelled", code="needs_confirmation")
 
     # --- the ring -----------------------------------------------------------------------------
@@ -241,6 +254,20 @@ class Shell:
         kv = self.connection.client(always_available=self.always_available, **options)
         bucket = kv.bucket(name) if name is not None else kv
         return bucket if self.group is None else bucket.group(self.group)
+
+
+def option_of(flag: str) -> str:
+    """Return the option for the flag of a risk."""
+    return f"--{flag.replace('_', '-')}"
+
+
+def allow(flag: str, text: str) -> Callable[[Function], Function]:
+    """Return the option that accepts a risk. It is recorded in `Shell.allowed`, and not passed."""
+    return click.option(option_of(flag), flag, cls=_RiskOption, is_flag=True, help=text)
+
+
+class _RiskOption(click.Option):
+    """An option from `allow`."""
 
 
 def _print_json_warning(risk: Risk) -> None:
@@ -471,13 +498,15 @@ def _with_help(option: click.Option, text: str | None) -> click.Option:
 
 
 def _warn_of_repeated_options(shell: Shell, context: click.Context) -> None:
-    """Ask only if a command that has questions would otherwise act on other data than intended."""
+    """Refuse or ask only if a command may otherwise act on other data than intended."""
     has_questions = "yes" in context.params and shell.command not in suggest.READ_ONLY
     for name, risk in repeated_options(context):
-        if has_questions and name in empty_arguments.SELECTORS:
-            shell.accept_risk(risk)
-        else:
+        if not has_questions or name not in empty_arguments.SELECTORS:
             shell.warn(str(risk))
+        elif shell.command in BULK_CHANGES:
+            raise unsafe(risk.effect, "Nothing was changed: repeat the command with only one value")
+        else:
+            shell.accept_risk(risk)
 
 
 def command(
@@ -503,7 +532,10 @@ def command(
                 context = click.get_current_context()
                 shell.command = context.command_path.partition(" ")[2]
                 empty_arguments.check_arguments(shell.command, context)
-                shell.is_confirmed = bool(given.get("yes") or given.get("dry_run"))
+                shell.is_dry_run = bool(given.get("dry_run"))
+                shell.skips_questions = bool(given.get("yes"))
+                flags = [x.name for x in context.command.params if isinstance(x, _RiskOption)]
+                shell.allowed = {flag for flag in flags if flag and given.pop(flag, False)}
                 shell.bucket_name = given.get("bucket")
                 shell.group = given.pop("key_group", None)
                 option = "--always-available" if "always_available" in given else ""

@@ -14,7 +14,7 @@ from dynamo.admin.placement import encode_key, key_placement
 from dynamo.admin.status import site_statuses
 from dynamo.admin.survey import Survey, collect_survey
 from dynamo.cli.common import show
-from dynamo.cli.common.changing import YES
+from dynamo.cli.common.changing import ALLOW_OVERWRITE, YES
 from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command
 from dynamo.cli.monitor import ringpicture
 from dynamo.client.formatting import escaped
@@ -42,6 +42,7 @@ from dynamo.core.base.sort_keys import SortKey
 )
 @BUCKET
 @GROUP
+@ALLOW_OVERWRITE
 @YES
 def ring(
     shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None, yes: bool = False
@@ -65,9 +66,11 @@ def ring(
     membership = fetch_membership(shell.connection, survey)
     if svg is not None:
         from dynamo.admin.output_files import check_output, write_output
+        from dynamo.cli.monitor.ringsvg import is_diagram
         from dynamo.cli.monitor.ringsvg import svg as drawn
 
-        check_output(svg, shell.accept_risk)
+        if not is_diagram(svg):
+            check_output(svg, shell.accept_risk)
         write_output(svg, drawn(*ringpicture.build_diagrams(survey, membership)))
     if shell.json:
         shell.emit(_as_json(survey, membership) | ({"svg": str(svg)} if svg else {}))

@@ -6,9 +6,12 @@ other replicas in order. Marks outside the ring indicate moving partitions.
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Iterator
 from html import escape
 from math import cos, pi, sin
+from pathlib import Path
 
 from dynamo.cli.monitor.ringpicture import NodeShare, RingDiagram
 from dynamo.client.formatting import plural
@@ -19,6 +22,7 @@ GAP = 5.0
 RINGS_MAX = 6
 # The most partitions to separate with lines. Beyond this, the lines would hide the colours.
 LINED_MAX = 128
+_START = re.compile(rb'<svg xmlns=[^>]* role="img">\n<title>Ring ')
 _STYLE = """\
 <style>
   .card { fill: #ffffff } .ink { fill: #1f2933 } .soft { fill: #66727f }
@@ -35,6 +39,14 @@ _STYLE = """\
 </style>"""
 # Right of the legend's left edge: texts begin there, figures end there.
 _NODE, _ZONE, _STATE, _FIGURES = 34, 156, 244, (384, 468, 590)
+
+
+def is_diagram(path: Path) -> bool:
+    """Whether a file is an earlier result of `svg`."""
+    if not os.path.isfile(path) or not os.access(path, os.R_OK):
+        return False
+    with path.open("rb") as file:
+        return _START.match(file.read(1_000)) is not None
 
 
 def svg(*diagrams: RingDiagram) -> str:

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dynamo.admin.consequences import MIXED_BACKUPS
 from dynamo.admin.errors import Refused
 from dynamo.admin.node_advice import STOP, next_step
 from dynamo.cli.common import exits
-from dynamo.cli.common.shared import Shell, command
+from dynamo.cli.common.shared import Shell, allow, command
 from dynamo.cli.nodes.node import CONFIG
 from dynamo.client.formatting import duration_text, plural
 
@@ -51,6 +52,7 @@ UNDONE_DELETES = (
     help="Restore even if the node is running at another address. Stop it there before you start "
     "the restored node.",
 )
+@allow(MIXED_BACKUPS, "Restore even if other nodes are being restored from another backup.")
 def restore(
     shell: Shell, backup: Path, config: Path, dry_run: bool, force: bool, allow_duplicate: bool
 ) -> int:
@@ -82,6 +84,8 @@ def restore(
         _check_stopped(settings, config)
         with shell.progress_callback() as progress:
             job.prepare(force, progress, allow_duplicate)
+            if job.risk:
+                shell.accept_risk(job.risk)
             kept = None if dry_run else job.run(progress)
     except BackupError as error:
         raise Refused(str(error)) from None

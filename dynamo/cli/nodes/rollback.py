@@ -8,6 +8,7 @@ from itertools import islice
 
 import click
 
+from dynamo.admin.consequences import OTHER_RING
 from dynamo.admin.errors import Refused
 from dynamo.admin.repair import LossRecovery
 from dynamo.bulk import records
@@ -17,7 +18,7 @@ from dynamo.bulk.rollback_source import RollbackSource
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.file_options import MAX_RECORD_MB
-from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command, repeat_command
+from dynamo.cli.common.shared import BUCKET, GROUP, Shell, allow, command, repeat_command
 from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import escaped, join_words, key_json, key_text, plural, time_text
 from dynamo.core.base.sort_keys import SortKey
@@ -63,6 +64,7 @@ _DIFFERS = {
 )
 @click.option("--delete-new", is_flag=True, help="Delete selected keys that are not in SOURCE.")
 @click.option("--dry-run", is_flag=True, help="List the keys that differ without changing them.")
+@allow(OTHER_RING, "Accept a SOURCE from another ring, or from before this ring was recreated.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @MAX_RECORD_MB
 def rollback(
@@ -87,8 +89,8 @@ def rollback(
     exits with 6. If SOURCE is corrupt or incomplete, restores what it has and exits with 5, but
     refuses --delete-new. To replace a node's data directory instead, use `dynamo restore`.
 
-    It warns first, and asks at a terminal, if SOURCE is from another ring, or if --delete-new is
-    given for an export that does not record its prefix.
+    A SOURCE from another ring needs --allow-other-ring, or a confirmation at a terminal. If an
+    export does not record its ring or its prefix, the command only warns.
     """
     if prefix is not None and keys:
         raise click.UsageError("--prefix cannot be used with --key")
@@ -106,6 +108,8 @@ def rollback(
             job.load(progress)
         for gap in (*saved.gaps, *saved.warnings):
             shell.warn(f"{gap}.")
+        if not saved.rings:
+            shell.warn("the source does not name its ring, so it may be from another one.")
         with shell.progress_callback() as progress:
             plan = job.plan(progress)
         if not shell.json:

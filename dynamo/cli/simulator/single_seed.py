@@ -12,7 +12,7 @@ import click
 from dynamo.admin import suggest
 from dynamo.admin.output_files import check_output, write_output
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.changing import YES
+from dynamo.cli.common.changing import ALLOW_OVERWRITE, YES
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.cli.simulator.shared import (
     LIMIT,
@@ -230,6 +230,7 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
 @PROFILE
 @PLANT
 @LIMIT
+@ALLOW_OVERWRITE
 @YES
 def shrink(
     shell: Shell,
@@ -269,8 +270,8 @@ def shrink(
     path = out or (SEEDS if SEEDS.is_dir() else Path()) / f"{number}-{job.seed}.json"
     from dynamo.sim.runs import regressions
 
-    if not out:
-        check_output(path, shell.accept_risk)
+    if not out:  # a file of this name is an earlier result for the same seed
+        check_output(path, lambda risk: shell.accept_risk(risk._replace(flag="")))
     write_output(path, regressions.write(regression))
     summary = {
         "file": str(path),
