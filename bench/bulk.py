@@ -55,7 +55,7 @@ def measure(keys: int, tasks: list[str], folder: Path) -> Seconds:
     """Time each task once. The scan matches one key in a thousand."""
     seconds: Seconds = {}
     file = str(folder / "export.jsonl")
-    with dynamo.local(nodes=3, path=folder / "source") as ring:
+    with dynamo.local(nodes=3, path=folder / "source", auth=False) as ring:
         bulk.fill(ring, keys, VALUE_BYTES, lambda text, share: None)
         bulk.start_all(ring)
         bulk.await_trees(ring)
@@ -75,7 +75,7 @@ def measure(keys: int, tasks: list[str], folder: Path) -> Seconds:
                 cache.put_many({f"page:{number}": number for number in range(CACHE_KEYS)})
                 seconds["delete_all"] = _timed(cache.delete_all, CACHE_KEYS)
     if "import" in tasks:
-        with dynamo.local(nodes=3, path=folder / "target") as ring:
+        with dynamo.local(nodes=3, path=folder / "target", auth=False) as ring:
             seconds["import"] = _timed(lambda: _command(ring, "import", file)["written"], keys)
     return seconds
 

@@ -45,7 +45,7 @@ def measure(size: int, calls: int) -> Costs:
     """Load a set and a map of `size` entries into three nodes, and time each operation."""
     names = [f"user:{number}" for number in range(size)]
     with (
-        dynamo.local(nodes=3, durability="memory") as ring,
+        dynamo.local(nodes=3, durability="memory", auth=False) as ring,
         ring.client(timeout=10, tries=1, w=3) as kv,
     ):
         members = kv.set("members")

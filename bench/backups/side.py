@@ -70,7 +70,7 @@ def main(given: dict[str, Any]) -> None:
     folder, keys, size = Path(given["folder"]), given["keys"], given["size"]
     rng, nights, known = random.Random(given["saved"]), [], set[str]()
     is_new = not (folder / "ring").exists()
-    with dynamo.local(nodes=3, path=folder / "ring", engine="rocksdb") as ring:
+    with dynamo.local(nodes=3, path=folder / "ring", engine="rocksdb", auth=False) as ring:
         if is_new:
             write(ring, range(keys), size)
         for number in range(given["nights"] + 1):

@@ -80,7 +80,7 @@ class Dynamo:
         levels = {name: options[name] for name in ("r", "w") if options.get(name)}
         knobs = options.get("knobs", {})
         client = levels | {"bucket": "default", "key": "", "timeout": options["timeout_s"]}
-        with dynamo.local(nodes=nodes, durability=durability, **knobs) as ring:
+        with dynamo.local(nodes=nodes, durability=durability, auth=False, **knobs) as ring:
             spec = DynamoDriver.spec(url=ring.url, **client)
             yield RunningStore(
                 spec, guarantee(nodes, durability, knobs | levels), {"r": 1}, pids_of(ring), ring

@@ -41,7 +41,7 @@ async def measure_ring(
     from bench.load import quick
 
     config = quick.Config(nodes, durability, in_flight, size, seconds / 2)
-    with dynamo.local(nodes=nodes, durability=durability) as ring:
+    with dynamo.local(nodes=nodes, durability=durability, auth=False) as ring:
         async with ring.async_client() as kv:
             send({"module": dynamo.__file__})
             turns = count()

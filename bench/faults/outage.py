@@ -47,7 +47,7 @@ class Config:
 
 def run(config: Config, progress: Progress) -> Json:
     progress("Starting", 0.0)
-    with dynamo.local(nodes=config.nodes, durability=config.durability) as ring:
+    with dynamo.local(nodes=config.nodes, durability=config.durability, auth=False) as ring:
         measured = run_interruptible(_scenario(ring, config, progress))
     about = "{nodes} nodes, {keys:,} keys, {rate:,.0f} ops/s; one node down for {seconds:g} s; "
     about += "network partitions: {cuts} x {cut_s:g} s"

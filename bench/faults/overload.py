@@ -129,7 +129,9 @@ def run(config: Config, progress: Progress) -> Json:
 
     limit = {"requests_per_s": -(-config.capacity // config.nodes)} if config.capacity else {}
     progress("Finding the peak", 0.0)
-    with dynamo.local(nodes=config.nodes, durability=config.durability, **limit) as ring:
+    with dynamo.local(
+        nodes=config.nodes, durability=config.durability, auth=False, **limit
+    ) as ring:
         ramp = [(RAMP_S, float(load)) for load in ([config.capacity] * 2 if limit else RAMP)]
         steps = _means(rows_of(offer(ring, config, time.monotonic() + LEAD_S, ramp)), ramp)
         measured = {"ramp": steps, "peak": max(step["ok"] for step in steps)}

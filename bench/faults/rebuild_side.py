@@ -85,7 +85,7 @@ class Trial:
 
 
 def main(given: dict[str, Any]) -> None:
-    with dynamo.local(3, durability="fsync", **PRODUCTION) as ring:
+    with dynamo.local(3, durability="fsync", auth=False, **PRODUCTION) as ring:
         bulk.fill(ring, given["keys"], given["size"], lambda text, share: None)
         bulk.start_all(ring)
         bulk.await_trees(ring)

@@ -53,7 +53,9 @@ class Config:
 def run(config: Config, progress: Progress) -> Json:
     knobs = PRODUCTION | {"partitions": config.partitions, "hint_window_ms": int(WINDOW_S * 1000)}
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # it adds 0.3 s of CPU to every node start
-    with dynamo.local(nodes=config.nodes, durability=config.durability, **knobs) as ring:
+    with dynamo.local(
+        nodes=config.nodes, durability=config.durability, auth=False, **knobs
+    ) as ring:
         bulk.fill(ring, config.keys, config.size, progress)
         began = time.monotonic()
         bulk.start_all(ring)

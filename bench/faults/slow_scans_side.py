@@ -125,7 +125,9 @@ def measure(activity: str, engine: str, keys: int, read_ms: float, gets: bool) -
         {"timeout_ms_max": 2_000, "background_timeout_ms": 2_000} if activity == "purge" else {}
     )
     with ExitStack() as stack:
-        ring = stack.enter_context(dynamo.local(3, engine=engine, partitions=8, **options))
+        ring = stack.enter_context(
+            dynamo.local(3, engine=engine, partitions=8, auth=False, **options)
+        )
         kv = stack.enter_context(ring.client(timeout=TIMEOUT_S))
         kv.put("hot", 1, w=3)
         steps = getattr(Trial(ring, keys), activity)()

@@ -168,7 +168,9 @@ def _ring_and_callers(config: Config) -> Iterator[Callable[[str, str], Json]]:
         raise ValueError("this suite needs Django: pip install django")
     spawn = multiprocessing.get_context("spawn")
     with ExitStack() as stack:
-        ring = stack.enter_context(dynamo.local(nodes=config.nodes, durability=config.durability))
+        ring = stack.enter_context(
+            dynamo.local(nodes=config.nodes, durability=config.durability, auth=False)
+        )
         url = f"{ring.url}?timeout={round(config.timeout_s * 1000)}ms"
         pools: list[Executor] = [
             stack.enter_context(ProcessPoolExecutor(1, spawn)) for _ in range(config.processes)

@@ -92,7 +92,7 @@ def run(config: Config, progress: Progress) -> Json:
     repeats = []
     for number in range(config.repeats):
         progress("Running puts and gets", number / config.repeats)
-        with dynamo.local(nodes=config.nodes, durability=config.durability) as ring:
+        with dynamo.local(nodes=config.nodes, durability=config.durability, auth=False) as ring:
             repeats.append(run_interruptible(repeat()))
     about = "{nodes} nodes, {durability}, {in_flight} in flight, {size} B".format(**vars(config))
     about += (

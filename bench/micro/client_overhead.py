@@ -150,7 +150,7 @@ async def asyncio_per_s(local: Any, seconds: float) -> float:
 @contextmanager
 def sides(nodes: int) -> Iterator[Sides]:
     """Start a loaded in-memory ring, and yield the four measurements."""
-    with dynamo.local(nodes=nodes, durability="memory") as local, local.client() as kv:
+    with dynamo.local(nodes=nodes, durability="memory", auth=False) as local, local.client() as kv:
         kv.put_many({_key(number): b"v" * SIZE for number in range(KEYS)})
         keys = map(_key, count())
         addresses = local.url.removeprefix("dynamo://").split(",")

@@ -49,7 +49,7 @@ def configure(stack: ExitStack) -> list[str]:
     """Start the servers, and return the names of their caches."""
     group, backends = stack.enter_context(servers("cache")), {}
     for name, (nodes, durability) in RINGS.items():
-        ring = stack.enter_context(dynamo.local(nodes=nodes, durability=durability))
+        ring = stack.enter_context(dynamo.local(nodes=nodes, durability=durability, auth=False))
         backends[name] = "dynamo.integrations.django.cache.DynamoCache", f"{ring.url}?timeout=10s"
     if missing := absent([("redis-server", "apt install redis-server")], [("redis", "redis")]):
         print(f"Skipping Redis, {missing}", file=sys.stderr)

@@ -66,7 +66,7 @@ def load_others(kv: dynamo.Client, numbers: range) -> None:
 
 
 def measure_reads(rows: int, others: int, rounds: int) -> None:
-    local = partial(dynamo.local, 3, durability="interval")
+    local = partial(dynamo.local, 3, durability="interval", auth=False)
     with (
         local() as empty,
         local() as full,

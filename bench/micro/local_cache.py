@@ -38,7 +38,7 @@ def open_stores(stack: ExitStack, value: bytes) -> dict[str, tuple[Get, Get]]:
 
     settings.configure()
     folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-cache-"))
-    ring = stack.enter_context(dynamo.local(nodes=1, path=f"{folder}/ring"))
+    ring = stack.enter_context(dynamo.local(nodes=1, path=f"{folder}/ring", auth=False))
     kv = stack.enter_context(ring.client(cache=True, timeout=10))
     plain = stack.enter_context(diskcache.Cache(f"{folder}/plain"))
     theirs = stack.enter_context(closing(diskcache.DjangoCache(f"{folder}/django", {})))

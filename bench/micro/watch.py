@@ -118,7 +118,7 @@ async def puts(ring: LocalRing, rounds: int) -> None:
         return (cpu_s(pids) - before) / PUT_KEYS * 1e6
 
     plain = children()
-    with dynamo.local(nodes=3) as other:
+    with dynamo.local(nodes=3, auth=False) as other:
         watched = children() - plain
         async with ring.async_client() as a, other.async_client() as b, watchers(other, 1, 1):
             pairs = [(await cost_us(a, plain), await cost_us(b, watched)) for _ in range(rounds)]
@@ -143,7 +143,7 @@ def main() -> None:
     if min(args.rounds, args.watchers, args.clients, args.seconds) <= 0:
         parser.error("all numbers must be above 0")
     for part in [args.only] if args.only else ["latency", "idle", "puts"]:
-        with dynamo.local(nodes=3) as ring:
+        with dynamo.local(nodes=3, auth=False) as ring:
             if part == "latency":
                 for grouped in (False, True):
                     asyncio.run(latency(ring, args.rounds, grouped))

@@ -118,7 +118,7 @@ class Reader:
 def main(given: Json) -> None:
     with ExitStack() as stack:
         if given["store"] == "dynamo":
-            ring = stack.enter_context(dynamo.local(**given["options"]))
+            ring = stack.enter_context(dynamo.local(auth=False, **given["options"]))
             target = ring.url
         else:
             from bench.common.stores import store

@@ -22,7 +22,7 @@ def serve(config: dict[str, Any]) -> None:
     from bench.scale.growth_load import RingLoad
 
     send = SHARED["send"]
-    with dynamo.local(nodes=config["nodes"], **config["options"]) as ring:
+    with dynamo.local(nodes=config["nodes"], auth=False, **config["options"]) as ring:
         load = RingLoad(ring, config["in_flight"], config["keys"], config["size"])
         send({"module": dynamo.__file__, "pids": pids_of(ring)})
         for line in sys.stdin:

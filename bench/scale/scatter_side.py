@@ -51,7 +51,7 @@ async def serve(config: dict[str, Any], width: int) -> None:
 
     numbers, value, send = count(), b"v" * config["size"], SHARED["send"]
     load = quick.Config(in_flight=config["in_flight"], seconds=None, ops=config["puts"])
-    with dynamo.local(nodes=config["nodes"], **config["options"]) as ring:
+    with dynamo.local(nodes=config["nodes"], auth=False, **config["options"]) as ring:
         if width:
             ring.change([{"verb": "scatter-width", "scatter_width": width}], CHANGE_S)
         async with ring.async_client(timeout=10) as kv:

@@ -52,7 +52,9 @@ def run(config: Config, progress: Progress) -> Json:
 def _measure(config: Config, nodes: int, keys: int, engine: str, progress: Progress) -> Json:
     label = f"{nodes} nodes, {keys:,} keys"
     progress(f"{label}: Starting", 0.0)
-    with dynamo.local(nodes, durability=config.durability, engine=engine, **PRODUCTION) as ring:
+    with dynamo.local(
+        nodes, durability=config.durability, engine=engine, auth=False, **PRODUCTION
+    ) as ring:
         bulk.fill(ring, keys, config.size, progress)
         progress(f"{label}: Building Merkle trees", 0.3)
         bulk.start_all(ring)

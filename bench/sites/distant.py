@@ -24,7 +24,7 @@ class DistantSites(LocalRing):
     """Starts as the site FIRST. Nodes from `add_node(site=SECOND)` are behind `link`."""
 
     def __init__(self, link: Link, nodes: int, durability: str, options: dict[str, Any]) -> None:
-        super().__init__(None, None, durability, options, sites={FIRST: nodes})
+        super().__init__(None, None, durability, options | {"auth": False}, sites={FIRST: nodes})
         self.link = link
 
     def _add_process(self, entry: NodeEntry) -> NodeProcess:

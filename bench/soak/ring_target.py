@@ -34,7 +34,7 @@ def start(
     """Run a ring whose nodes each hold a copy of a build, and are in sync."""
     progress("Starting the ring", 0.0)
     options = PRODUCTION | {"partitions": partitions, "engine": engine_of(built / build.DATA)}
-    with dynamo.local(NODES, durability=durability, **options) as ring:
+    with dynamo.local(NODES, durability=durability, auth=False, **options) as ring:
         for name in ring.nodes:
             ring.stop(name)
         for name in ring.nodes:
