@@ -78,7 +78,7 @@ def targeting(url: str | None, key_file: str | None) -> Iterator[None]:
     """Suggest commands for this ring and access key."""
     if url and key_file:
         address, _, query = url.partition("?")
-        others = [option for option in query.split("&") if option and not option.startswith("key=")]
+        others = [x for x in re.split("[&?]", query) if x and not x.startswith("key=")]
         url = f"{address}?{'&'.join([*others, f'key={quote(os.fsencode(key_file))}'])}"
     token = running.set(_ApiCall(url))
     try:
@@ -172,7 +172,7 @@ def _url(current: Invocation, other: object, is_read_only: bool) -> str | None:
     is_explicit = is_read_elsewhere or not (is_read_only or is_default)
     # The directory of an embedded ring has its own access key, and takes no options.
     file = os.environ.get("DYNAMO_KEY") if other or is_address(address) else None
-    if is_explicit and file and not re.search(r"(^|&)key=", query):
+    if is_explicit and file and not re.search(r"(^|[&?])key=", query):
         query += f"{'&' if query else ''}key={quote(os.fsencode(file))}"
     url = f"{other or address}{'?' if query else ''}{query}"
     if is_explicit:

@@ -32,9 +32,10 @@ from dynamo.core.base.frames import NO_TAG, decode_frame, encode_frame, frame_ta
 from dynamo.core.base.messages import DENIED, TO_CLIENT, Malformed, Message
 from dynamo.net.addresses import Address
 from dynamo.net.distances import POLL_MS, Distances, GreetingProbes
+from dynamo.net.greeting import security_mechanism
 from dynamo.net.key_files import ClientKey
 from dynamo.net.resolver import Lookup, is_name, shared_resolver
-from dynamo.net.tcp_probe import OPEN, PROBES_MAX, REJECTED, probe_ports, security_mechanism
+from dynamo.net.tcp_probe import OPEN, PROBES_MAX, REJECTED, probe_ports
 
 REQ = 1
 SMALL_QUERY = "ping"  # unknown to every release, so its response is {} and fits into one packet
@@ -43,6 +44,7 @@ RELEASE_TIMEOUT_S = 0.4  # for the release of a node that has just responded
 RETRY_TIMEOUT_S, RETRY_DELAY_S = 1.0, 0.05  # retry delays after a timeout and after a rejection
 # How often a pending host name lookup is polled, and the maximum age of a cached result.
 LOOKUP_POLL_MS, LOOKUP_MAX_AGE_MS = 10, 10_000
+PROBE_MAX_AGE_MS = 1_000  # of the finding that a node requires an access key
 HANDSHAKE_ERRORS = zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
 HANDSHAKE_ENDS = (
     HANDSHAKE_ERRORS
@@ -408,6 +410,9 @@ class AdminTransport:
                 may_come = len(sockets) + len(left) - len(unsupported)
                 extra_s = greetings.poll([x for name, x in places.items() if name not in responses])
                 left_ms = int((deadline + extra_s - time.monotonic()) * 1000)
+                may_lack_key = self.key is None and greetings.greeted and not (responses or left)
+                if may_lack_key and _all_need_key(places.values()):
+                    left_ms = 0
                 if left_ms <= 0:
                     greetings.give_up()
                     running = [name for name, x in places.items() if x in greetings.greeted]
@@ -418,7 +423,7 @@ class AdminTransport:
                     if responses and not own and self.pin is not None:
                         raise self.pin.error(", ".join(sorted(str(nodes[x]) for x in responses)))
                     return responses
-                is_polling = left or greetings.needs_polling
+                is_polling = left or greetings.needs_polling or may_lack_key
                 ready = poller.poll(min(left_ms, POLL_MS) if is_polling else left_ms)
                 for socket in [socket for socket, event in ready if event == zmq.POLLOUT]:
                     with suppress(zmq.Again):
@@ -521,6 +526,12 @@ def _is_other_node(name: str, address: Address, response: _Response) -> bool:
 
 def _lookup(address: str) -> Lookup:
     return shared_resolver().lookup(address, LOOKUP_MAX_AGE_MS)
+
+
+def _all_need_key(places: Iterable[str]) -> bool:
+    """Return whether the running nodes at these addresses are known to require an access key."""
+    lookups = [shared_resolver().lookup(place, PROBE_MAX_AGE_MS, probe=True) for place in places]
+    return all(x.done for x in lookups) and {x.needs_key for x in lookups if x.open} == {True}
 
 
 def _resolve(left: dict[str, str]) -> dict[str, str]:

@@ -370,7 +370,8 @@ def _parse_url(url: str) -> Options:
 def _query(query: str) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     known = [name for name, (_, _, from_text) in _OPTIONS.items() if from_text is not None]
-    for name, text in parse_qsl(query, keep_blank_values=True):
+    # Programs append "?option" to the URL of an embedded ring, which already has its key there.
+    for name, text in parse_qsl(query.replace("?", "&"), keep_blank_values=True):
         field, _, read = _OPTIONS.get(name, ("", None, None))
         if read is None:
             raise _unknown(name, known)

@@ -29,6 +29,8 @@ from contextlib import ExitStack
 from itertools import islice
 from typing import Any
 
+from dynamo.net.greeting import security_mechanism
+
 log = logging.getLogger("dynamo.dns")
 log.addHandler(logging.NullHandler())  # errors name the cause, so commands need not print it too
 
@@ -41,6 +43,7 @@ LOOKUPS_MAX = 16  # concurrent lookups younger than LOOKUP_TIMEOUT_MS
 THREADS_MAX = 128  # including overdue lookups
 CACHED_MAX = 1_024  # cached results
 CONNECT_MS = 2_000  # time for a machine to accept or refuse a connection
+GREETING_MS = 200  # time for an open port to show whether it requires an access key
 ADDRESSES_MAX = 8  # addresses tried per name
 
 _NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
@@ -70,6 +73,7 @@ class Lookup:
         "ended_ms",
         "error",
         "is_slow",
+        "needs_key",
         "open",
         "probe",
         "thread",
@@ -81,6 +85,7 @@ class Lookup:
         self.probe = probe  # whether it also tries to connect
         self.address = ""  # where to connect, as address:port
         self.open = False  # a connection to `address` was accepted
+        self.needs_key = False  # its server requires authentication; set only with `probe`
         self.addresses: Addresses = {}  # all addresses of the name
         self.thread: threading.Thread | None = None  # runs the lookup
         self.error = ""  # why connections fail, if known
@@ -247,6 +252,8 @@ def _resolve(address: str, lookup: Lookup, last: Lookup | None) -> None:
         tried = dict(islice(lookup.addresses.items(), ADDRESSES_MAX))
         lookup.address, number = _connect_first(tried)
         lookup.open = number == 0
+        if lookup.open and lookup.probe:
+            lookup.needs_key = security_mechanism(lookup.address, GREETING_MS / 1000) == "CURVE"
         lookup.error = _ERRORS.get(number) or f"unreachable ({os.strerror(number).lower()})"
         if lookup.dns_error:
             lookup.error = f"{lookup.dns_error}; at its last address: {lookup.error}"

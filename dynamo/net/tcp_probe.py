@@ -22,7 +22,6 @@ SMALL_ONLY = "small only"  # the node responds, but its large responses do not a
 
 PROBES_MAX = 64  # further addresses are not tried
 LOOKUP_AGE_MS = 10_000
-ZMTP_3 = b"\xff" + bytes(8) + b"\x7f\x03"  # begins a greeting; the server then completes its own
 # Unlike the default, these need no descriptor of their own. Windows has only the second.
 _Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
@@ -74,21 +73,6 @@ def begin_connection(place: str) -> tuple[socket.socket, int]:
         number = connection.connect_ex((host.strip("[]"), int(port)))
         opened.pop_all()
     return connection, number
-
-
-def security_mechanism(place: str, wait_s: float) -> str | None:
-    """Return the mechanism in a ZeroMQ server's greeting, such as CURVE.
-
-    Returns "" if the connection ends before that, and None after a timeout.
-    """
-    host, _, port = place.rpartition(":")
-    try:
-        with socket.create_connection((host.strip("[]"), int(port)), wait_s) as connection:
-            connection.sendall(ZMTP_3)
-            with connection.makefile("rb") as received:
-                return received.read(32)[12:].rstrip(b"\0").decode(errors="replace")
-    except OSError as error:
-        return None if isinstance(error, TimeoutError) else ""
 
 
 def _outcome(number: int) -> str:

@@ -10,6 +10,7 @@ from dynamo.admin.health.collect import collect_health
 from dynamo.admin.health.findings import CHANGING, HEALTHY, RECOVERING, CheckInput
 from dynamo.admin.health.verdict import Verdict, verdict
 from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
+from dynamo.client.protocol.missing_key import KEY_REQUIRED
 
 POLL_S = 0.25
 
@@ -74,7 +75,7 @@ def await_health(
         try:
             inputs = collect_health(connection)
         except ConnectionError as error:
-            if is_last:
+            if is_last or KEY_REQUIRED in str(error):
                 raise
             has_cause = is_rejection(error) or SMALL_ONLY_CAUSE in str(error)
             reason = str(error) if has_cause else "no node can be reached yet"

@@ -62,6 +62,7 @@ from dynamo.client.deadlines import now_ms
 from dynamo.client.errors import ConfigurationError, ConnectionFailed
 from dynamo.client.origin import ForkCounter
 from dynamo.client.protocol.engine import Engine
+from dynamo.client.protocol.missing_key import KEY_REQUIRED
 from dynamo.client.protocol.outcomes import NO_SOCKET
 from dynamo.core.base.frames import decode_frame, encode_frame
 from dynamo.core.base.messages import TO_CLIENT, Malformed, Message
@@ -412,6 +413,8 @@ class Sockets:
         lookup = shared_resolver().lookup(address, SEARCH_MS, knocks)
         if named:
             self._follow(now, address, lookup)
+        if lookup.needs_key and self._key is None:
+            return KEY_REQUIRED, False
         return lookup.error, lookup.unknown_host
 
     def _follow(self, now: int, address: str, lookup: Lookup) -> None:

@@ -11,6 +11,7 @@ from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.deadlines import Deadlines
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.first_calls import FirstCalls
+from dynamo.client.protocol.missing_key import KEY_REQUIRED
 from dynamo.client.protocol.op import DISCONNECTED, NodeState
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.outage import Outage
@@ -73,6 +74,9 @@ class ConnectionEvents:
         parked = self._operations.parked
         if gone and parked and all(seed.unknown for seed in self._discovery.seeds):
             for op in [op for op in parked if not op.waits_for_dns]:
+                self._deadlines.expire(now_ms, op)
+        elif why == KEY_REQUIRED and all(seed.cause for seed in self._discovery.seeds):
+            for op in list(parked):  # no seed can be reached, and waiting does not help
                 self._deadlines.expire(now_ms, op)
 
     def lost(self, now_ms: int, node: NodeState) -> None:
