@@ -181,10 +181,10 @@ def _on_temporary_ring(shell: Shell, workload: Workload, settings: LoadSettings)
         with stop_signals.deferred():
             ring = stack.enter_context(dynamo.local(nodes=3, **PRODUCTION))
         stack.callback(stop_signals.closing)
-        with closing(AdminConnection(ring.url, None, key="")) as connection:
+        with closing(AdminConnection(ring.url, None)) as connection:
             conditions = _ring_conditions(connection, connection.ring(), workload)
         with benchview.progress(shell.json) as progress:
-            result = Benchmark(ring.url, workload, settings, key="").run(about, progress)
+            result = Benchmark(ring.url, workload, settings, ring._key_file).run(about, progress)
         return result | {"ring": conditions}
 
 

@@ -87,7 +87,6 @@ def demo(
 
     loaded = load(records)
     if web:
-        os.environ.pop("DYNAMO_KEY", None)  # the demo's ring has no authentication
         shell.notify("Starting five nodes ...")
         wait = partial(announce_and_wait, shell)
         passed, summary = run.web(loaded, path, _program(), port or 0, wait)

@@ -140,6 +140,7 @@ class DemoController:
             done=self._done,
             events=tuple(self._events),
             url=demo_ring.url,
+            key_file=demo_ring.key_file,
             program=self._program,
         )
 

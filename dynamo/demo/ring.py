@@ -15,7 +15,6 @@ from typing import Any, NamedTuple, Self
 
 import dynamo
 from dynamo.admin.progress import wait_until
-from dynamo.admin.transport import AdminTransport
 from dynamo.client.api.blocking import Client
 from dynamo.client.calls.converged import unpack_owners
 from dynamo.client.calls.results import Written
@@ -89,7 +88,7 @@ class DemoRing:
             opened.enter_context(self.ring)
             status = self.ring.status()
             self.addresses = {node["name"]: _address(node["address"]) for node in status["nodes"]}
-            self._transport = AdminTransport()
+            self._transport, self.key_file = self.ring._transport, self.ring._key_file
             self.owners = self._owners()
             self.kv: Client = opened.enter_context(self.ring.client(timeout=CALL_S))
             self.traffic = opened.enter_context(Traffic(self.ring, self.records.cities))

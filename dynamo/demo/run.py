@@ -100,7 +100,7 @@ def web(
         listener = opened.enter_context(listen(LOOPBACK, port))
         stop_signals = opened.enter_context(StopSignals())
         demo_ring = _opened(opened, stop_signals, path, records)
-        admin = opened.enter_context(connect(demo_ring.url, timeout=INTERVAL_S_MIN))
+        admin = opened.enter_context(connect(demo_ring.ring.url, timeout=INTERVAL_S_MIN))
         monitor = opened.enter_context(Monitor(admin, INTERVAL_S_MIN))
         controller = opened.enter_context(DemoController(demo_ring, program))
         link = opened.enter_context(serve_console(monitor, listener, Tour(controller)))

@@ -67,6 +67,7 @@ class Scene:
     done: frozenset[str] = field(default_factory=frozenset)
     events: tuple[Event, ...] = ()
     url: str = ""
+    key_file: str = ""
     program: str = "dynamo"
 
     @property

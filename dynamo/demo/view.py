@@ -6,6 +6,7 @@ yellow and blue so that it works on light and dark backgrounds. Colour is never 
 
 from __future__ import annotations
 
+import shlex
 import textwrap
 from collections.abc import Sequence
 
@@ -276,4 +277,6 @@ def _keys(width: int) -> Text:
 def _connect(scene: Scene) -> list[Text]:
     python = f'import dynamo; dynamo.connect("{scene.url}")["cart:7"]'
     shell = f"{scene.program} explain cart:7 --url {scene.url}"
-    return [_label("Python").append(python, MARK), _label("shell").append(shell, MARK)]
+    export = f"export DYNAMO_KEY={shlex.quote(scene.key_file)}"
+    commands = {"first": export, "Python": python, "shell": shell}
+    return [_label(name).append(command, MARK) for name, command in commands.items()]

@@ -10,6 +10,7 @@ All nodes of a copy are converted together, with a new cluster secret and new ad
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Sequence
 from functools import partial
@@ -60,8 +61,8 @@ def make_independent(
 ) -> None:
     """Convert the nodes of a copy into an independent ring on the ports in `entries`.
 
-    Safe to repeat after an interruption: the new secret is deterministic and is written last.
-    Raises ConfigurationError.
+    The new secret is random, because the original's may have been published with the copy. Safe to
+    repeat after an interruption. Raises ConfigurationError.
     """
     # Imported late, because only a copy needs them.
     from dynamo.net.key_files import SecretFileError
@@ -72,7 +73,7 @@ def make_independent(
         before = separate_ring.read_secret_file(path / SECRET)
         if before is None:
             return  # no node has ever started
-        secret = separate_ring.derive_secret(before, str(path), identity_of(path))
+        secret = separate_ring.derive_secret(before, os.urandom(16))
         folders = {entry.name: path / entry.name / "data" for entry in entries}
         held = {name: data for name, data in folders.items() if engine_of(data)}
         weights = separate_ring.weights(next(iter(held.values()))) if held else {}

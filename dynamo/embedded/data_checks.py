@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from shlex import quote
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.osutil.file_owners import OwnershipError, check_may_write, chown_advice
-from dynamo.osutil.fsync import make_directory
-from dynamo.server.startup import permit
 from dynamo.storage.engines import ROCKSDB, conversion_commands, engine_of, is_rocksdb_installed
 
 DATA = "data"
@@ -43,6 +41,16 @@ def check_is_not_a_store(path: Path) -> None:
         )
 
 
+def node_directories(path: Path) -> list[Path]:
+    """Return the directories of all nodes that were ever started, including former members."""
+    return sorted(file.parent for file in path.glob("*/node.toml"))
+
+
+def has_data(path: Path, names: Iterable[str]) -> bool:
+    """Return whether any of these nodes has a store."""
+    return any(engine_of(path / name / DATA) for name in names)
+
+
 def check_nodes(path: Path, names: Sequence[str]) -> None:
     """Raise ConfigurationError unless the nodes of an existing ring can open their data."""
     engines = {name: engine_of(path / name / DATA) for name in names}
@@ -53,11 +61,6 @@ def check_nodes(path: Path, names: Sequence[str]) -> None:
                 f"{node} holds a database that belongs in {node / DATA}. To move it, run:\n"
                 f"  mv {old} {new} && mkdir {old} && mv {new} {old}/{DATA}"
             )
-    if not any(engines.values()):
-        raise ConfigurationError(
-            f"{path} holds a ring, but none of its nodes has data in NODE/{DATA}",
-            hint=f"Restore the data. To start an empty ring instead, delete {path / 'ring.json'}",
-        )
     stores = [path / name / DATA for name, engine in engines.items() if engine == ROCKSDB]
     if stores and not is_rocksdb_installed():
         raise ConfigurationError(
@@ -66,11 +69,3 @@ def check_nodes(path: Path, names: Sequence[str]) -> None:
             "running this where rocksdict is installed:\n  "
             + "\n  ".join(conversion_commands(store) for store in stores)
         )
-
-
-def issue_permits(path: Path, names: Sequence[str]) -> None:
-    """If no node has data, let the nodes create the ring."""
-    if not any(engine_of(path / name / DATA) for name in names):
-        for name in names:
-            make_directory(path / name, 0o777)
-        permit.issue(path / name / "node.toml" for name in names)

@@ -37,7 +37,7 @@ LOCAL = {
     "background_timeout_ms": 2_000,
 }
 IN_CLUSTER = ("n", "r", "w", "partitions", "first_site")
-AUTH = "auth"  # in the options only if it is set
+AUTH = "auth"  # in the options of an open ring only if it is true
 IN_NODE = ("engine", "interval_ms", "cache_bytes", "requests_per_s", "log", "log_level")
 CORE_DEFAULTS = {item.name: item.default for item in fields(Config)}
 NODES_MAX = 100
@@ -174,19 +174,6 @@ def adopt_first_site(options: dict[str, Any], existing: Mapping[str, Any]) -> No
         options["first_site"] = existing["first_site"]
 
 
-def adopt_auth(path: Path, options: dict[str, Any], existing: Mapping[str, Any]) -> None:
-    """Set `auth` in `options` to that of an existing ring. Raises ConfigurationError."""
-    actual = existing.get(AUTH, False)
-    if options.pop(AUTH, actual) != actual:
-        raise ConfigurationError(
-            f"{path} holds a ring with auth={actual}, which cannot be changed",
-            hint="Omit auth, or move the data to a new ring with "
-            "`dynamo export FILE --url SOURCE_RING` and `dynamo import FILE --url NEW_RING`",
-        )
-    if actual:
-        options[AUTH] = True
-
-
 def read_saved(path: Path) -> dict[str, Any] | None:
     """Return the contents of `ring.json`, or None if it is missing. Raises ConfigurationError."""
     file = path / "ring.json"
@@ -221,13 +208,13 @@ def load_layout(
     """Return the nodes of the ring at `path`, or `new` if there is none.
 
     Raises ConfigurationError if the layout differs. The node count matters only if
-    `has_fixed_size`. `options` gets the ring's first site and `auth`.
+    `has_fixed_size`. `options` gets the ring's first site.
     """
     if (saved := read_saved(path)) is None:
         return new
     entries = [NodeEntry(*entry) for entry in saved.pop("places", ())] or new
     adopt_first_site(options, saved)
-    adopt_auth(path, options, saved)
+    saved.pop(AUTH, None)
     shape = _dimensions(len(new) if has_fixed_size else saved["nodes"], options)
     if saved != shape:
         raise ConfigurationError(
@@ -253,6 +240,7 @@ def check_running(path: Path, running: Mapping[str, Any], wanted: Mapping[str, A
     actual = {
         "nodes": len(running["nodes"]),
         "durability": running["durability"],
+        AUTH: False,
         **running["options"],
     }
     ignored = ["log", "log_level"]
@@ -279,6 +267,7 @@ def save_layout(path: Path, entries: Iterable[NodeEntry], options: dict[str, Any
     """Save the layout for `load_layout`."""
     listed = list(entries)
     shape = _dimensions(len(listed), options) | {"places": [x.to_json() for x in listed]}
+    shape |= {AUTH: True} if options.get(AUTH) else {}
     update_synced(path / "ring.json", json.dumps(shape) + "\n")
 
 
@@ -287,7 +276,7 @@ def _dimensions(nodes: int, options: dict[str, Any]) -> dict[str, Any]:
         "nodes": nodes,
         "n": options.get("n", CORE_DEFAULTS["n"]),
         "partitions": options["partitions"],
-        **{name: options[name] for name in ("first_site", AUTH) if options.get(name)},
+        **({"first_site": options["first_site"]} if options.get("first_site") else {}),
     }
 
 

@@ -30,7 +30,7 @@ from dynamo.client.drivers.sockets import read_key
 from dynamo.client.errors import ConfigurationError, ConnectionFailed
 from dynamo.client.origin import after_atexit
 from dynamo.core.base import reports
-from dynamo.embedded import access_keys, copies, data_checks, layout, temporary
+from dynamo.embedded import access_keys, copies, creation, data_checks, layout, temporary
 from dynamo.embedded.layout import HOST, NodeEntry
 from dynamo.embedded.pidfile import namespace
 from dynamo.embedded.processes import (
@@ -46,7 +46,6 @@ from dynamo.embedded.supervisor import Supervisor, log
 from dynamo.net.addresses import Address
 from dynamo.osutil.fsync import make_directory
 from dynamo.server.exit_codes import REFUSED
-from dynamo.storage.engines import engine_of
 
 # A node that has just started on a slow or full disk may take several seconds to respond.
 REQUEST_S = 30.0
@@ -58,6 +57,10 @@ READY_DEGRADED_S = 3.0
 LEAVE_S = 10.0
 DEPARTED = ("left", "removed")
 NOT_OPEN = "this ring is not open: it was closed. Call open() or use a with block to restart it"
+GAINED_KEYS = (
+    "the ring at %s has new access keys. Clients that do not use ring.client() or ring.url must "
+    "pass %s, and clients of its gateways need a token. auth=False turns authentication off"
+)
 
 
 def _check_platform() -> None:
@@ -95,6 +98,8 @@ class RingLifecycle:
         self._zones = list(zones)
         self._members = [f"n{number}" for number in range(1, count + 1)]
         self._options = layout.with_defaults(options)
+        # None means access keys, unless the ring is already running without them.
+        self._requested_auth: bool | None = self._options.pop(layout.AUTH, None)
         self._durability = durability
         self._given_path = None if path is None else layout.resolve_path(path)
         # Every node that was started, including former members and nodes that have not joined.
@@ -113,7 +118,9 @@ class RingLifecycle:
         _rings.add(self)
         if path is None:
             options = {x: y for x, y in self._options.items() if x not in ("log", "log_level")}
-            self._call_id = temporary.current_call_id((count, durability, options, zones, sites))
+            self._call_id = temporary.current_call_id(
+                (count, durability, options, zones, sites, self._requested_auth)
+            )
             if not any(temporary.parent_directories(self._call_id)):
                 self._create_temporary()
 
@@ -285,30 +292,53 @@ class RingLifecycle:
                 self._adopt({name: saved[name] for name in ("n", "partitions")}, self._durability)
             entries = layout.load_layout(self.path, entries, self._options, self._has_fixed_size)
             data_checks.check_nodes(self.path, [entry.name for entry in entries])
-        elif engine_of(self.path / entries[0].name / data_checks.DATA):  # `ring.json` is lost
-            if self._adopts_settings:
-                self._adopt({}, self._durability)
-            has_keys = (self.path / access_keys.NODES_FILE).exists()
-            layout.adopt_auth(self.path, self._options, {layout.AUTH: has_keys})
-        elif not self._key_file:
-            self._options.pop(layout.AUTH, None)
+        elif self._adopts_settings and data_checks.has_data(self.path, self._members):
+            self._adopt({}, self._durability)  # `ring.json` is lost
         return entries
 
     def _create(self, copied: bool) -> None:
         entries = self._stored_entries()
-        access_keys.correct_modes(self.path, has_auth=bool(self._key_file))
+        names = [entry.name for entry in entries]
+        if self._durability != "memory" and not data_checks.has_data(self.path, names):
+            creation.permit_new_ring(self.path, [x.name for x in entries if x.founder])
+        self._set_auth(self._requested_auth is not False)
+        if copied:
+            access_keys.delete(self.path)  # they are the original's, and may have been published
+        had_keys = self._had_keys()
+        access_keys.correct_modes(self.path, keeps_keys=had_keys and bool(self._key_file))
         if copied:
             ports = iter(free_ports(2 * len(entries)))  # the original may still use its ports
             entries = [x._replace(client_port=next(ports), peer_port=next(ports)) for x in entries]
             fixed = map(self._setting, ("partitions", "n", "first_site"))
             copies.make_independent(self.path, entries, *fixed)
-        if self._key_file:
-            access_keys.prepare(self.path, is_new=not (self.path / "ring.json").exists())
-        data_checks.issue_permits(self.path, [entry.name for entry in entries])
+        self._prepare_keys(names, had_keys)
         copies.record_location(self.path)
         self._entries = {entry.name: entry for entry in entries}
         self._members = list(self._entries)
         self._launch_members()
+
+    def _set_auth(self, has_auth: bool) -> None:
+        self._options.pop(layout.AUTH, None)
+        if has_auth:
+            self._options[layout.AUTH] = True
+
+    def _had_keys(self) -> bool:
+        """Return whether the ring last ran with the access keys that are in its directory."""
+        saved = None if self._durability == "memory" else layout.read_saved(self.path)
+        has_file = (self.path / access_keys.NODES_FILE).exists()
+        return has_file and (saved is None or layout.AUTH in saved)
+
+    def _prepare_keys(self, names: list[str], had_keys: bool) -> None:
+        """Give the stopped nodes access keys if they need them, and log a change of mode."""
+        if not self._key_file:
+            if had_keys:
+                log.warning("the ring at %s no longer has access keys (auth=False)", self.path)
+            return
+        if not had_keys:
+            access_keys.install(self.path, names)
+            if data_checks.has_data(self.path, names):
+                log.warning(GAINED_KEYS, self.path, self._key_file)
+        access_keys.check(self.path)
 
     def _adopt(self, options: Mapping[str, Any], durability: str) -> None:
         self._options = layout.with_defaults(dict(options))
@@ -369,10 +399,12 @@ class RingLifecycle:
         if not self._is_open:
             if self._adopts_settings:
                 self._adopt(running["options"], running["durability"])
-            layout.adopt_auth(self.path, self._options, running["options"])
+            has_auth = running["options"].get(layout.AUTH, False)
+            self._set_auth(has_auth)
             count = self._count if self._has_fixed_size else len(running["nodes"])
             layout.adopt_first_site(self._options, running["options"])
             mine = {"nodes": count, "durability": self._durability, **self._options}
+            mine[layout.AUTH] = has_auth if self._requested_auth is None else self._requested_auth
             layout.check_running(self.path, running, mine)
         for entry in [NodeEntry(*entry) for entry in running["places"]]:
             if self._entries.get(entry.name) != entry or entry.name not in self._processes:

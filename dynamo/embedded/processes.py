@@ -110,7 +110,7 @@ class NodeProcess:
         if is_alone:
             environ[PATH_VARIABLE] = str(self._directory / CACHE_FILE)
         check_links(self._directory)
-        make_directory(self._directory, 0o777)
+        make_directory(self._directory)
         file = self._directory / "node.toml"
         update_synced(file, self._toml(sections))
         self._close_pipes()

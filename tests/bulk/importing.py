@@ -11,6 +11,7 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from tests.support.commands import run_text
+from tests.support.rings.urls import in_bucket
 
 _numbers = count()
 
@@ -25,7 +26,7 @@ def ring():
 def kv(ring, monkeypatch, tmp_path):
     """An empty bucket, which commands use by default."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("DYNAMO_URL", f"{ring.url}/b{next(_numbers)}")
+    monkeypatch.setenv("DYNAMO_URL", in_bucket(ring.url, f"b{next(_numbers)}"))
     with dynamo.connect(timeout=10) as kv:
         yield kv
 

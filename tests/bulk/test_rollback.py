@@ -22,6 +22,7 @@ from dynamo.testing import Ring as SimRing
 from tests.support.commands import run_json, run_text
 from tests.support.plugins.engines import ENGINES
 from tests.support.repetitions import slow_after
+from tests.support.rings.urls import in_bucket
 
 pytestmark = pytest.mark.thorough
 
@@ -188,7 +189,7 @@ class TestCommand:
     def kv(self, ring, monkeypatch, tmp_path, capsys):
         """A bucket that was exported to the file `f` and then corrupted."""
         monkeypatch.chdir(tmp_path)
-        monkeypatch.setenv("DYNAMO_URL", f"{ring.url}/b{next(_numbers)}?timeout=10s")
+        monkeypatch.setenv("DYNAMO_URL", in_bucket(f"{ring.url}&timeout=10s", f"b{next(_numbers)}"))
         with dynamo.connect(timeout=10) as kv:
             kv.put_many(dict.fromkeys(["a", "ab", "deleted", "same"], "good"))
             run_json(capsys, "export", "f", "-b", kv.name)

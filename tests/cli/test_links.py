@@ -18,7 +18,6 @@ from dynamo.admin.health.findings import CheckInput
 from dynamo.admin.health.link_checks import speed
 from dynamo.admin.health.node_checks import links, nodes
 from dynamo.admin.membership import Membership
-from dynamo.admin.transport import AdminTransport
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.core.base import messages as m
@@ -562,11 +561,11 @@ def test_gray_failures_are_reported_and_clear_after_recovery(
         await_told("n2 is slow", stumble)
         await_told("", lambda: time.sleep(0.2))
         places = {name: ring._process(name).client for name in ring.nodes}
-        AdminTransport().faults({"n1": ["n3"], "n3": ["n1"]}, places, 5)
+        ring._transport.faults({"n1": ["n3"], "n3": ["n1"]}, places, 5)
         await_told(
             "n1 and n3 cannot reach each other, although other nodes", lambda: time.sleep(0.2)
         )
-        AdminTransport().faults({}, places, 5)
+        ring._transport.faults({}, places, 5)
         await_told("", lambda: time.sleep(0.2))
         sick.pause()
         await_told("its port is open, but the process", lambda: time.sleep(0.2))

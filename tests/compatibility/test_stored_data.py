@@ -18,12 +18,10 @@ import pytest
 
 import dynamo
 import dynamo.admin
-from dynamo.admin.transport import AdminTransport
 from dynamo.cli.main import main
 from dynamo.core.base.spaces import EXPIRY, META
 from dynamo.core.cluster.ring import full_key
 from dynamo.core.values.context import peek
-from dynamo.net.addresses import Address
 from dynamo.storage import offline
 from tests.support.builds import release1
 from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, environment
@@ -59,10 +57,8 @@ def holds_what_was_written(kv: Any) -> None:
 
 def ends_ms(ring: Any, key: str) -> int:
     """Return a value's expiry time, as stored on one of its replicas."""
-    nodes = {
-        name: Address("127.0.0.1", int(ring.url_of(name).rpartition(":")[2])) for name in ring.nodes
-    }
-    answers = AdminTransport().status(nodes, f"key {full_key(b'default', key.encode()).hex()}", 5)
+    nodes = ring._addresses(ring.nodes)
+    answers = ring._transport.status(nodes, f"key {full_key(b'default', key.encode()).hex()}", 5)
     row = next(answer["row"] for answer in answers.values() if answer["row"])
     return min(value["expires_ms"] for entry in row["entries"] for value in entry["values"])
 

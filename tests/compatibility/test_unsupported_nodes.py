@@ -12,10 +12,8 @@ from typing import Any
 import pytest
 
 import dynamo
-from dynamo.admin.transport import AdminTransport
 from dynamo.client.protocol.discovery import REFRESH_MS
 from dynamo.embedded import lifecycle
-from dynamo.net.addresses import Address
 from tests.support import ROOT
 from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, environment, starting
 from tests.support.rings.processes.secure import SecureProcessRing
@@ -53,13 +51,12 @@ def has_locked_out(ring: Any, name: str, peer: str) -> bool:
 
 
 def status_of(ring: Any, name: str) -> Any:
-    address = Address("127.0.0.1", int(ring.url_of(name).rpartition(":")[2]))
-    return AdminTransport().status({name: address}, "status", 10)[name]
+    return ring._query_status([name], 10)[name]
 
 
 @pytest.fixture
 def old_ring(release: str) -> Iterator[Any]:
-    with starting(code_of(RELEASES[release])), dynamo.local(3, partitions=8) as ring:
+    with starting(code_of(RELEASES[release])), dynamo.local(3, partitions=8, auth=False) as ring:
         run(release, ring.url, "kv.put('k', 1, ttl=3_600, w='all')")
         yield ring
 
@@ -114,7 +111,7 @@ def test_a_node_that_is_upgraded_alone_waits_and_loses_nothing(old_ring: Any, re
 
 @pytest.mark.parametrize("release", [LAST, pytest.param("0.6.0", marks=pytest.mark.heavy)])
 def test_one_old_node_counts_as_down_until_it_runs_the_previous_release(release: str) -> None:
-    with dynamo.local(3, partitions=8) as ring, ring.client(timeout=20) as kv:
+    with dynamo.local(3, partitions=8, auth=False) as ring, ring.client(timeout=20) as kv:
         old = kv.put("k", 1, ttl=3_600, w="all", explain=True).trace.coordinator
         others = [name for name in ring.nodes if name != old]
         restart(ring, old, code_of(RELEASES[release]))
@@ -142,7 +139,7 @@ def test_one_old_node_counts_as_down_until_it_runs_the_previous_release(release:
 
 @pytest.mark.thorough
 def test_a_connected_client_notices_that_its_node_now_runs_an_old_release() -> None:
-    with dynamo.local(1, partitions=8) as ring, ring.client(timeout=20) as kv:
+    with dynamo.local(1, partitions=8, auth=False) as ring, ring.client(timeout=20) as kv:
         kv.put("k", 1, ttl=3_600)
         restart(ring, "n1", code_of(RELEASES["0.9.0"]))
         with pytest.raises(dynamo.ConfigurationError, match=TOO_OLD):

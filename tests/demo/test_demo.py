@@ -31,6 +31,7 @@ from tests.support.docs import json_fields
 
 pytestmark = pytest.mark.thorough
 
+KEY_FILE = "/tmp/dynamo-1234567-0123456789ab-abcdefgh/admin.key"
 DEMO = (sys.executable, "-m", "dynamo", "demo")
 FEW = ("--records", "400")
 
@@ -120,6 +121,7 @@ def moment(**changes: object) -> Scene:
         "cart": ("[tea]",),
         "events": events,
         "url": "dynamo://127.0.0.1:17054",
+        "key_file": KEY_FILE,
     }
     return Scene(**(whole | changes))  # type: ignore[arg-type]
 
@@ -151,7 +153,8 @@ def test_screen_fits_and_ends_with_shortcuts_and_connection_details(scene, width
     assert len(lines) == height
     assert all(len(line) <= width for line in lines)
     assert not any("…" in line for line in lines), "something was cut off"
-    assert re.search(r"k .*kill.* r .*restart.* p .*partition.* h .*heal", "".join(lines[-3:]))
+    assert re.search(r"k .*kill.* r .*restart.* p .*partition.* h .*heal", "".join(lines[-4:]))
+    assert f"export DYNAMO_KEY={KEY_FILE}" in lines[-3]
     assert 'dynamo.connect("dynamo://127.0.0.1:17054")' in lines[-2]
     assert "--url dynamo://127.0.0.1:17054" in lines[-1]
 

@@ -86,7 +86,7 @@ def test_an_authenticated_ring_admits_only_clients_with_its_key(tmp_path, monkey
         fsync, "sync_descriptor", lambda x: (synced.add(os.fstat(x).st_ino), real(x))
     )
     path = tmp_path / "a b&c?" / "ring"
-    with dynamo.local(1, path, auth=True, partitions=4) as ring:
+    with dynamo.local(1, path, partitions=4) as ring:
         needed = [
             *path.glob("*.*"),
             path / "n1/node.toml",
@@ -104,7 +104,7 @@ def test_an_authenticated_ring_admits_only_clients_with_its_key(tmp_path, monkey
             stranger["a"]
         assert main(["get", "a", "--url", ring.url]) == 0
         ring.change([{"verb": "join", "node": ring.add_node()}])
-        with pytest.raises(dynamo.ConfigurationError, match="auth=True"):
+        with pytest.raises(dynamo.ConfigurationError, match="auth=True"):  # while it is running
             dynamo.local(path=path, partitions=4, auth=False).open()
     copy = shutil.copytree(path, tmp_path / "copy")
     with dynamo.local(path=copy, partitions=4) as ring:
@@ -122,7 +122,7 @@ def test_an_authenticated_ring_admits_only_clients_with_its_key(tmp_path, monkey
 
 @pytest.mark.net
 @thorough
-def test_a_web_backend_authenticates_a_new_directory_and_adopts_an_existing_one(tmp_path):
+def test_a_web_backend_adopts_an_existing_ring_and_gives_a_stopped_one_keys(tmp_path):
     def backend(path):
         try:
             cache = DynamoCache(str(path), {})
@@ -135,11 +135,11 @@ def test_a_web_backend_authenticates_a_new_directory_and_adopts_an_existing_one(
             connections._rings.clear()
 
     assert backend(tmp_path / "new") == (1, True)
-    with dynamo.local(1, tmp_path / "old", "interval", partitions=4, n=1, siblings_max=9):
+    with dynamo.local(
+        1, tmp_path / "old", "interval", auth=False, partitions=4, n=1, siblings_max=9
+    ):
         assert backend(tmp_path / "old") == (1, None)
-    assert backend(tmp_path / "old") == (2, None)
-    with pytest.raises(dynamo.ConfigurationError, match="auth=False"):
-        dynamo.local(path=tmp_path / "old", partitions=4, n=1, auth=True).open()
+    assert backend(tmp_path / "old") == (2, True)
 
 
 @pytest.mark.net

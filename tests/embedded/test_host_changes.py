@@ -75,19 +75,6 @@ def test_unzipped_ring_opens_and_makes_its_secret_private(tmp_path: Path) -> Non
     assert [(copy / x).stat().st_mode & 0o077 for x in ("cluster.secret", "ring.run")] == [0, 0]
 
 
-@pytest.mark.net
-def test_unzipped_ring_with_authentication_opens_only_after_chmod(tmp_path: Path) -> None:
-    path, copy = tmp_path / "ring", tmp_path / "copy"
-    dynamo.local(nodes=1, path=path, auth=True, partitions=8).open().close()
-    zip_and_unpack(path, copy)
-    with pytest.raises(dynamo.ConfigurationError, match="chmod 600"):
-        dynamo.local(path=copy, partitions=8).open()
-    for file in (copy / "cluster.secret", *copy.glob("*.key")):
-        assert file.stat().st_mode & 0o777 == 0o644
-        file.chmod(0o600)
-    dynamo.local(path=copy, partitions=8).open().close()
-
-
 @pytest.mark.parametrize("case", ["symbolic link", "another owner"])
 def test_mode_of_a_secret_that_is_not_the_rings_own_is_kept(tmp_path: Path, case: str) -> None:
     (file := tmp_path / "shared").touch()
@@ -99,7 +86,7 @@ def test_mode_of_a_secret_that_is_not_the_rings_own_is_kept(tmp_path: Path, case
     else:
         os.chown(file, 54_321, -1)
         (tmp_path / "cluster.secret").hardlink_to(file)
-    access_keys.correct_modes(tmp_path, has_auth=False)
+    access_keys.correct_modes(tmp_path, keeps_keys=False)
     assert file.stat().st_mode & 0o777 == 0o644
 
 

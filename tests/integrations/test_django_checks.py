@@ -116,7 +116,7 @@ def test_a_server_does_not_start_with_an_ignored_bucket(tmp_path, settings, prog
 def test_every_form_of_location_works_under_sentry(tmp_path):
     if (sentry := find_spec("sentry_sdk")) is None:
         pytest.skip("needs the test-thorough extra")
-    with dynamo.local(nodes=1, partitions=4, durability="memory") as ring:
+    with dynamo.local(nodes=1, partitions=4, durability="memory", auth=False) as ring:
         seeds = f"{ring.url},localhost:{ring.url.rpartition(':')[2]}"
         unparsable = {"seeds": f"{seeds}/pages", "urls": f"{ring.url};{ring.url}"}
         locations = {"default": "", "one": ring.url, "list": [seeds], **unparsable}

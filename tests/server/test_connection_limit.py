@@ -105,7 +105,7 @@ def test_idle_connections_cannot_exhaust_file_descriptors() -> None:
     with dynamo.local(nodes=1) as ring, ring.client(timeout=10) as kv:
         kv["k"] = "before"
         resource.prlimit(ring._process("n1").pid, resource.RLIMIT_NOFILE, (limit, limit))
-        port = int(ring.url.rsplit(":", 1)[1])
+        port = ring._process("n1").client.port
         strangers: list[socket.socket] = []
         try:
             while len(strangers) < limit:

@@ -121,7 +121,7 @@ class Recovery:
 def test_recovery_needs_no_more_memory_than_serving(tmp_path, engine):
     options = {"path": tmp_path / "ring", "partitions": PARTITIONS, "engine": engine, **SETTINGS}
     try:
-        with dynamo.local(nodes=4, **options) as ring, ring.client(timeout=3) as kv:
+        with dynamo.local(nodes=4, auth=False, **options) as ring, ring.client(timeout=3) as kv:
             recovery = Recovery(ring, tmp_path)
             run_stages(recovery, kv)
     finally:
