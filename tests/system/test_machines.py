@@ -37,7 +37,7 @@ def test_authentication_join_and_removal_on_four_machines(
     assert machines.run("get", "greeting").strip() == "hello"
 
     # Unauthorized clients: one without an access key, and one with an unknown key.
-    assert "If the ring requires authentication" in machines.run("get", "greeting", key="", code=3)
+    assert "requires an access key" in machines.run("get", "greeting", key="", code=3)
     server = read_client_key(tmp_path / "ring" / "admin.key").server
     write_key(tmp_path / "stranger.key", "admin", new_pair(), server)
     refused = machines.run("get", "greeting", key="stranger.key", code=1)

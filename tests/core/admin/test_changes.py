@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from dynamo.admin.transport import AdminTransport
 from dynamo.core.admin.changes import ROUNDS, ROUNDS_STAGED, ChangeHandler
 from dynamo.core.admin.ringview import RingView
 from dynamo.core.base import messages as m
@@ -936,7 +935,7 @@ def test_removal_can_be_forced_afterwards() -> None:
 @pytest.mark.net
 def test_admin_client_stages_changes_on_a_real_node() -> None:
     with local(nodes=4, durability="memory") as nodes:
-        admin, (address, *_) = AdminTransport(), nodes._addresses(["n1"]).values()
+        admin, (address, *_) = nodes._transport, nodes._addresses(["n1"]).values()
         reply = admin.change(address, "stage", {"verb": "leave", "node": "n3"}, 5.0)
         assert reply == (True, {"staged": [{"verb": "leave", "node": "n3"}]})
         assert admin.change(address, "clear", {}, 5.0) == (True, {"staged": []})
