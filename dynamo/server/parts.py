@@ -216,8 +216,8 @@ def make_node(
     # Without initial access keys, a new ring would reject all nodes and clients.
     founders = settings.founders if settings.key is None or settings.ring_keys else ()
     may_create, ring = permit.read(settings, config_file)
-    if settings.durability != "memory" and stored_origin(store).ring is not None:
-        may_create = False
+    if stored_origin(store).ring is not None:
+        may_create, ring = False, None
     process = ProcessInfo(
         auth_mode=settings.auth_mode,
         build=build_fingerprint(),

@@ -39,6 +39,7 @@ def start(file: Path, store=None, environ=None):
 def test_a_permit_creates_the_ring_once(tmp_path, count):
     file, store = write_ring(tmp_path, count)[0], MemoryStore()
     ring = start(file, store).lineage.origin.ring
+    assert ring
     assert not permit.permit_file(file).exists()
     restarted = start(file, store)
     assert (restarted.lineage.origin.ring, len(restarted.table.names)) == (ring, count)

@@ -13,7 +13,6 @@ def started(*extra: str, seed: int = 1) -> PodScheduler:
     world = PodScheduler(seed, FOUNDERS)
     for pod in (*FOUNDERS, *extra):
         world.start(pod)
-    world.bootstrap()
     settle(world)
     for pod in extra:
         commit(world, "join", pod)

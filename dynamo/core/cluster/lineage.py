@@ -99,7 +99,7 @@ class Lineage:
         self._header: list[Message] = []
         self._superseded = False
         origin = stored_origin(context.store)
-        if origin.ring is not None:
+        if ring is None or (origin.ring is not None and context.store.get(RING, KEY)):
             ring = origin.ring
         generation = origin.generation
         if generation == FRESH and has_data:

@@ -50,6 +50,7 @@ class PodScheduler:
     ) -> None:
         self.now_ms = 0
         self.founders = tuple(founders)
+        self.always_bootstraps = True  # the worst case: each start is followed by a request
         self.rng = random.Random(f"{seed}/rescheduling")
         self.network = Network(self.rng, conditions)
         self.disks: dict[str, Disk] = {}
@@ -70,13 +71,15 @@ class PodScheduler:
         node = Node(config, me, (), CLUSTER, disk, rng, self.now_ms, bootstrap=self.founders)
         host = self._hosts[f"{address}:{PEER_PORT}"] = Host(pod, 0, 0)
         host.node = self.nodes[pod] = node
+        if self.always_bootstraps:
+            self.bootstrap(pod)
         for own, other in self._hosts.items():
             self.nodes[other.name].components.gossip.set_seeds([x for x in self._hosts if x != own])
         return node
 
-    def bootstrap(self, pod: str = "") -> None:
-        """Run `dynamo node bootstrap` in a pod, by default the first founder's."""
-        self.nodes[pod or self.founders[0]].components.bootstrap.request = NewRing()
+    def bootstrap(self, pod: str) -> None:
+        """Run `dynamo node bootstrap` in a pod."""
+        self.nodes[pod].components.bootstrap.request = NewRing()
 
     def kill(self, pod: str) -> None:
         """Crash a pod if it is running, and free its address."""
@@ -209,11 +212,12 @@ def run(seed: int) -> list[str]:
     )
     world = PodScheduler(seed, pods[:count], conditions)
     spared = rng.choice(world.founders)
+    world.always_bootstraps = seed % 2 == 0
     for pod in rng.sample(pods, len(pods)):
         world.start(pod)
         world.run(rng.randrange(1_000))
     for _ in range(rng.randrange(2, 9)):
-        world.bootstrap(rng.choice(world.founders))
+        world.bootstrap(pods[0])
         known = len(world.rings)  # the next fault may strike just as a ring is created
         world.run(rng.choice((200, 2_000, 9_000)), partial(_has_more_rings, world, known))
         world.run(rng.randrange(200))
@@ -221,7 +225,7 @@ def run(seed: int) -> list[str]:
     world.run(rng.randrange(9_000))
     world.heal()
     world.network.conditions = CALM
-    world.bootstrap(rng.choice(world.founders))
+    world.bootstrap(pods[0])
     settled = world.run(SETTLE_LIMIT_MS, world.is_settled)
     violations = list(world.violations)
     for one, other in combinations(world.rings, 2):
@@ -258,8 +262,8 @@ def run_two_rings(seed: int) -> list[str]:
     world = PodScheduler(seed, founders, NetworkConditions(jitter_ms=60))
     for pod in pods:
         world.start(pod)
-    world.bootstrap()
     world.run(SETTLE_LIMIT_MS, world.is_settled)
+    world.always_bootstraps = False
     if not all(world.commit(founders[0], "join", pod) for pod in later):
         return ["liveness: the ring did not grow"]
 
@@ -271,7 +275,7 @@ def run_two_rings(seed: int) -> list[str]:
         world.start(pod)
     if world.run(8_000, partial(_has_more_rings, world, len(world.rings))):
         return ["G9: empty founders created a ring without a request"]
-    world.bootstrap()
+    world.bootstrap(rng.choice(founders))
     world.run(8_000)
     for pod in rng.sample(pods, rng.randrange(len(pods) + 1)):
         world.start(pod)  # perhaps at an address that the other ring had

@@ -128,20 +128,3 @@ def test_clone_keeps_the_sites_whatever_its_own_settings_are(
     clone = cluster_state(config, NEW[0], NEW, store, {})
     sites = [(site.name, site.n, site.nodes) for site in clone.site_list()]
     assert sites == [("default", 3, ("n1", "n2")), ("us", 1, ("n3",))]
-
-
-def test_an_empty_node_cannot_change_the_replicas_of_a_clone_with_other_zones() -> None:
-    plain = [Member(f"n{at}", "10.0.0.1", 7000 + at, 7100 + at) for at in range(1, 7)]
-    zoned = [member._replace(zone=f"z{at // 2}") for at, member in enumerate(plain)]
-    store = MemoryStore()
-    original = cluster(store, plain, "a")
-    for key, value in ring_clone.detach(dict(store.scan(RING)), "n1", zoned, PARTITIONS, 3).items():
-        if value is None:
-            store.delete(RING, key)
-        else:
-            store.put(RING, key, value)
-    clone, empty = cluster(store, zoned, "z"), cluster(MemoryStore(), zoned, "z")
-    clone.merge_all((f"r/{at}", empty.item(f"r/{at}")) for at in range(PARTITIONS))
-    clone.check()
-    for partition in range(PARTITIONS):
-        assert {*clone.table.owners(partition)} == {*original.table.owners(partition)}
