@@ -216,8 +216,10 @@ def make_node(
     # Without initial access keys, a new ring would reject all nodes and clients.
     founders = settings.founders if settings.key is None or settings.ring_keys else ()
     may_create, ring = permit.read(settings, config_file)
-    if stored_origin(store).ring is not None:
+    if has_ring := stored_origin(store).ring is not None:
         may_create, ring = False, None
+    # A member that looks for its ring must not add the access keys of an edited list to it.
+    keys = settings.ring_keys if may_create or has_ring or not settings.members else None
     process = ProcessInfo(
         auth_mode=settings.auth_mode,
         build=build_fingerprint(),
@@ -233,7 +235,7 @@ def make_node(
         rng,
         monotonic_ms(),
         settings.seeds,
-        settings.ring_keys if may_create or not settings.members else None,
+        keys,
         founders,
         ring=ring,
         cold_start=int(os.environ.pop(COLD_START_VARIABLE, 0)),  # valid for the first run only

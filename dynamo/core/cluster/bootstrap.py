@@ -69,7 +69,7 @@ class Bootstrap:
         self._founders = sorted(founders)
         self._settings = fixed_settings.shared(context.config)
         self._round_ms = context.config.gossip_ms
-        self._due_ms: int | None = None if self._cluster.confirmed else 0
+        self._due_ms: int | None = 0
         self._rounds = 0
         self._round = -1
         self._unanimous = 0  # consecutive rounds

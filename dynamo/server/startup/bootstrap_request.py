@@ -20,6 +20,7 @@ from dynamo.server.config import DEFAULT_FILE, Settings
 from dynamo.server.startup import permit
 
 REQUEST_FILE, REFUSED_FILE = "bootstrap", "bootstrap.refused"
+NO_RING_FILE = "no-ring"  # exists while the node has no ring, for `dynamo hosts start`
 
 
 def _bootstrap_command(config: Path) -> str:
@@ -49,18 +50,24 @@ class BootstrapRequests:
         self._settings, self._config, self._node = settings, config, node
         self._bootstrap = node.components.bootstrap
         self._file = settings.data_dir / REQUEST_FILE
-        self._has_marked_permits = False
+        self._has_reported_ring = self._has_marked_permits = False
         if settings.durability == "memory":
             self._bootstrap.request = NewRing() if settings.founders else None
         elif not node.cluster.is_complete:
             self._bootstrap.awaited = awaited = _awaited(settings, config)
             node.cluster.wait_for(awaited)
+            with suppress(OSError):
+                (settings.data_dir / NO_RING_FILE).touch()
 
     def poll(self) -> None:
         """Call this between steps, when the store is synced."""
         settings, bootstrap, ring = self._settings, self._bootstrap, self._node.lineage.origin.ring
         if settings.durability == "memory":
             return
+        if self._node.cluster.is_complete and not self._has_reported_ring:
+            self._has_reported_ring = True
+            with suppress(OSError):
+                (settings.data_dir / NO_RING_FILE).unlink()
         if self._node.cluster.confirmed and not self._has_marked_permits:
             self._has_marked_permits = True
             permit.mark_used(settings, self._config, ring)
