@@ -38,5 +38,5 @@ def has_held_ring(host: HostState, node: NodeState, ring_id: str) -> bool:
     if node.ring.id not in ("", ring_id):  # a node of another ring has this name
         return False
     # A permit arrives before the other files, and a node deletes it before it serves.
-    has_files = node.has_config or node.data.has_data
+    has_files = node.data.has_data or (node.has_config and node.ring.id == ring_id)
     return node.is_running or (has_files and not node.has_permit)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shutil
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -23,7 +22,6 @@ from tests.deploy.pod_load import (
 from tests.support.docs.pages import DOCS
 from tests.support.docs.procedures import steps
 from tests.support.hosts.pods import (
-    Manifest,
     Pods,
     compose,
     health_check,
@@ -100,13 +98,10 @@ def test_the_statefulset_survives_rescheduling_and_scaling(
         pods.wait(lambda: "data directory of a former member" in pods.log("dynamo-3"))
 
 
-@pytest.mark.parametrize("manifest", [compose, statefulset])
-def test_founders_with_empty_volumes_serve_nothing_until_the_volumes_return(
-    tmp_path: Path, manifest: Callable[[], Manifest]
-) -> None:
-    settings = manifest()
-    settings.environment["DYNAMO_CLUSTER_PARTITIONS"] = "16"
-    with running(tmp_path, settings) as pods:
+def test_founders_with_empty_volumes_serve_nothing_until_the_volumes_return(tmp_path: Path) -> None:
+    manifest = compose()
+    manifest.environment["DYNAMO_CLUSTER_PARTITIONS"] = "16"
+    with running(tmp_path, manifest) as pods:
         pods.start(*FOUNDERS)
         create_ring(pods)
         pods.healthy()

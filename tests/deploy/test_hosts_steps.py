@@ -546,6 +546,8 @@ LOCAL_PERMITS = ["prod/n1", "prod/n2", "prod/n3"]
 
 
 def test_one_node_creates_the_ring_and_no_permit_remains(new):
+    new.file("n1", "n1.toml").write_text("# The reset of an earlier ring has left this file.")
+    (new.host("n1") / "var/lib/dynamo-rings").write_text("earlier\n")
     new.run("start prod/n2.toml --dry-run")
     assert new.permits() == LOCAL_PERMITS
     new.run("start prod/n2.toml")
@@ -566,7 +568,8 @@ def test_a_first_start_needs_no_host_of_a_member_that_it_does_not_name(new):
 @pytest.mark.parametrize("sign", ["file", "data", "record", "listener", "named ring"])
 def test_an_old_copy_of_the_permits_creates_no_ring_and_is_deleted(new, sign):
     if sign == "file":
-        shutil.copy("prod/n3.toml", new.file("n3", "n3.toml"))
+        for file in ("n3.toml", "cluster.secret"):
+            shutil.copy(f"prod/{file}", new.file("n3", file))
     elif sign == "data":
         new.file("n3", "n3/table").mkdir(parents=True)
     elif sign == "record":
