@@ -79,6 +79,9 @@ class OperatorProcessRing:
         else:
             succeed(f"config init ring --nodes 3 --secure {self.ports}")
         self.start(*MEMBERS)
+        if shares_key:
+            with patch.dict(os.environ, self._container_settings("n1")):
+                succeed("node bootstrap")
         succeed("health --wait 60s")
         with dynamo.connect(timeout=10) as kv:
             kv.put_many(DATA, w="all", raise_on_error=True)
