@@ -30,7 +30,8 @@ from dynamo.osutil.fsync import sync
 from dynamo.server.security.initial_keys import ALL_NODES, INITIAL_ADMIN
 from dynamo.server.security.key_generation import shared_secrets
 from dynamo.server.security.keyring import read_key, read_ring_file, update_client_keys
-from dynamo.storage import StoreError, offline
+from dynamo.storage import StoreError
+from dynamo.storage.engines import engine_of
 
 CLIENT_FILE, NODES_FILE = f"{INITIAL_ADMIN}.key", f"{ALL_NODES}.key"
 PRIVATE_FILES = (SECRET, CLIENT_FILE, NODES_FILE)
@@ -99,8 +100,10 @@ def _are_reusable(path: Path) -> bool:
 
 def _delete_stored_keys(data: Path, name: str) -> None:
     """They are outdated, or else any account could have added them without authentication."""
-    if not offline.is_store(data):
+    if not engine_of(data):
         return
+    from dynamo.storage import offline  # which Windows cannot import
+
     try:
         label, rows = offline.read_space(data, RING)
     except StoreError:
