@@ -28,8 +28,8 @@ WRITERS = {
 OTHERS = {
     *("backup", "config check", "config init", "config show", "demo", "gateway"),
     *("import", "keys admit", "keys init", "keys new", "keys renew", "keys rotate", "keys update"),
-    *("node start", "node stop", "restore", "salvage", "secret install", "secret retire"),
-    *("secret status", "secret use", "sim replay", "sim run", "verify"),
+    *("node bootstrap", "node start", "node stop", "restore", "salvage", "secret install"),
+    *("secret retire", "secret status", "secret use", "sim replay", "sim run", "verify"),
     *("hosts add", "hosts downgrade", "hosts restore", "hosts start", "hosts upgrade"),
 }
 PROTECTED = ("admin.key", "n1.key", "cluster.secret", "n1.toml", "tokens", "tls.pem")
