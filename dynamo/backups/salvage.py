@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.backups.keys import KEY_SPACES, OfflineView, SalvageTotals
-from dynamo.backups.stores import find_stores, open_stores, time_of_stores
+from dynamo.backups.stores import find_stores, nodes_with_losses, open_stores, time_of_stores
 from dynamo.client.formatting import join_words
 from dynamo.core.base import spaces
 from dynamo.core.base.storage_keys import full_key_of
@@ -33,8 +33,12 @@ class UnreadableData(NamedTuple):
     files: Sequence[str] = ()  # those of backups that are missing or have a wrong checksum
 
     @classmethod
-    def of(cls, readers: Mapping[str, SalvageReader], progress: ProgressCallback) -> UnreadableData:
+    def of(
+        cls, readers: Mapping[str, SalvageReader], progress: ProgressCallback, is_copy: bool = False
+    ) -> UnreadableData:
+        """`is_copy` omits the losses that a store has recorded, because its copy keeps those."""
         stores = readers.values()
+        recorded = [] if is_copy else nodes_with_losses(readers)
         files = [str(file) for store in stores for file in _changed_files(store.path, progress)]
         return cls(
             sum(store.count_lost() for store in stores),
@@ -44,9 +48,9 @@ class UnreadableData(NamedTuple):
                 for missing in store.missing()
                 if missing.space in KEY_SPACES
             ],
-            [name for name, store in readers.items() if store.is_partial],
+            [name for name, store in readers.items() if store.is_partial or name in recorded],
             sum(len(store.stale) for store in stores),
-            bool(files) or any(store.gaps or store.is_partial for store in stores),
+            bool(files or recorded) or any(store.gaps or store.is_partial for store in stores),
             files,
         )
 
@@ -110,7 +114,7 @@ def salvage_store(
         write_store(store, target, engine or store.engine, advance)
         if not is_backup:
             copy_permissions(path, target)
-        return totals, UnreadableData.of(readers, progress)
+        return totals, UnreadableData.of(readers, progress, is_copy=True)
 
 
 def _count_keys(store: SalvageReader, totals: SalvageTotals, advance: Advance) -> None:

@@ -14,7 +14,7 @@ from dynamo.backups.check import check_files, check_rows, why_unchecked
 from dynamo.backups.coverage import NodeState, absent_members, find_gaps
 from dynamo.backups.keys import SalvageTotals, merged_keys
 from dynamo.backups.ring_identity import RingIdentity, stored_ring
-from dynamo.backups.stores import find_stores, open_stores, time_of_stores
+from dynamo.backups.stores import find_stores, nodes_with_losses, open_stores, time_of_stores
 from dynamo.client.formatting import join_words
 from dynamo.core.base import groups, reports
 from dynamo.core.values import dvv
@@ -45,6 +45,7 @@ class BackupReader:
         self.unchecked: list[str] = []  # what this machine could not check
         self.is_damaged = False
         self.ring: RingIdentity | None = None  # set by `read`
+        self.nodes_with_losses: list[str] = []  # likewise; their backups can still be intact
         self.notes: dict[Path, reports.BackupNote] = {}  # by the node's directory
         for path in self.stores.values():
             with suppress(BackupError):  # a stopped node's directory has no note
@@ -78,6 +79,7 @@ class BackupReader:
                     f"{self._directory} holds the data of more than one ring: specify one"
                 )
             self.ring = stored_ring(readers.values())
+            self.nodes_with_losses = nodes_with_losses(readers)
             for store in readers.values():
                 self.add_damage(check_rows(store, 0, advance)[1])
             self.gaps += find_gaps([*self.notes.values()], _states(readers))

@@ -124,3 +124,10 @@ def open_stores(
         ) from None
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
+
+
+def nodes_with_losses(readers: Mapping[str, SalvageReader]) -> list[str]:
+    """Return the nodes that had lost keys permanently, so that their values may be outdated."""
+    from dynamo.core.rows.loss_ledger import has_permanent_loss
+
+    return [name for name, store in readers.items() if has_permanent_loss(store.get)]

@@ -68,6 +68,18 @@ def test_export_is_marked_incomplete(ring, tmp_path):
     assert run(ring, "rollback", tmp_path / "left.jsonl", "--delete-new", "--yes").returncode != 0
 
 
+def test_a_later_backup_is_valid_but_no_complete_source(ring, tmp_path):
+    backup = tmp_path / "backup"
+    assert run(ring, "backup", backup).returncode == 0
+    assert run(ring, "rollback", backup, "--delete-new", "--yes").returncode != 0
+    salvage = subprocess.run(
+        [sys.executable, "-m", "dynamo", "salvage", backup], capture_output=True
+    )
+    assert salvage.returncode == 5
+    with ring.client() as kv:
+        assert_lost(kv, "role")
+
+
 def test_import_restores_its_keys_and_leaves_a_deleted_one_unreadable(ring, tmp_path):
     for _ in range(2):
         assert run(ring, "import", tmp_path / "saved.jsonl").returncode == 0

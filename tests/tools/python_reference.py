@@ -91,8 +91,9 @@ raise built-in errors for invalid arguments. Any client call can raise:
 
 Reads can also raise `ConflictError`, `CodecError` and, in a session, `StaleRead`. Writes can raise
 `CodecError`, `ValueTooLarge`, `DiskFull`, `BadContext` and, with `context=None`, `TooManySiblings`.
-`modify`, `pop` and `setdefault` can also raise `ConflictError` and `Overtaken`. After a failed
-write, `maybe_applied` says whether it may have been applied.
+`modify`, `pop` and `setdefault` can also raise `ConflictError` and `Overtaken`. A call that depends
+on a lost key range raises `DataLost`. After a failed write, `maybe_applied` says whether it may
+have been applied.
 """
 SIMULATOR = ("run", "draw", "tell", "Report", "Violation", "Draw", "World", "Oracle")
 # Classes whose members only the simulator's own code can use.
