@@ -30,6 +30,7 @@ from dynamo.admin.health.verdict import Verdict, verdict
 from dynamo.admin.membership import Membership
 from dynamo.admin.repair import permanent_losses
 from dynamo.admin.survey import Survey
+from dynamo.client.errors import DataLost
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams, PutParams, RingParams
 from dynamo.core.admin import lag_reports
@@ -278,8 +279,9 @@ class Drill:
                 ops = {call: self._op(call) for call in batch}
                 submit(self._world, self._rng, [(call.site, op) for call, op in ops.items()])
                 for call, op in ops.items():
-                    results[call] = op.response is not None
-                    if results[call] and call.kind != GET:
+                    # A lost range has replicas that respond, and a finding of its own.
+                    results[call] = op.response is not None or isinstance(op.error, DataLost)
+                    if op.response is not None and call.kind != GET:
                         self._written.append((op.ended_ms, call.site, op.key))
         return results
 

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from itertools import count, islice
 
 from dynamo.client.errors import DataLost
-from dynamo.client.protocol.op import OUTSIDE_MS, Op
+from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
@@ -50,6 +50,7 @@ class LossDrill:
         world = self._world
         if not self._wait(self._is_at_rest):
             return
+        world.clients.pop("drill-", None)  # it may remember a ring that a drill has replaced
         self._accept()  # the losses of earlier drills
         old = [self._put(key, b"old").response for key in (self._replaced, self._deleted)]
         if not all(old) or not self._wait(self._is_at_rest):
@@ -107,7 +108,6 @@ class LossDrill:
 
         if not self._wait(has_recovered, 2 * spread_ms):
             self._report_violation(b"", f"the ring is not at rest: {world.unsettled()[1]}")
-        world.run_until(world.now_ms + OUTSIDE_MS)  # the client avoids nodes that have refused it
 
     def _check_lost(self) -> None:
         calls = [*map(self._get, self._latest), self._put(self._created, b"add", flags=m.IF_SAME)]
