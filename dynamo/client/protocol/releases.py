@@ -43,7 +43,7 @@ from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import partition_of
 
-_CHECK_PARAMS = GetParams(r=1, flags=m.DIRECT | m.BRIEF)
+_CHECK_PARAMS = GetParams(r=1, flags=m.DIRECT | m.BRIEF | m.ALLOW_LOST)
 
 
 class NodeReleases:

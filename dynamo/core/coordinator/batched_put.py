@@ -17,7 +17,9 @@ from dynamo.core.coordinator.put_options import MODES
 from dynamo.core.rows.replica import StoredPut
 from dynamo.core.values import dvv
 
-BATCHED_FLAGS = m.SLOPPY | m.PLAIN | m.RESERVE | m.IF_SAME | m.NO_TTL | m.ALWAYS_AVAILABLE
+BATCHED_FLAGS = (
+    m.SLOPPY | m.PLAIN | m.RESERVE | m.IF_SAME | m.NO_TTL | m.ALWAYS_AVAILABLE | m.ALLOW_LOST
+)
 # The fields that may differ within a batch, and those that may have any value if they do not.
 OWN_FIELDS = (
     "req",

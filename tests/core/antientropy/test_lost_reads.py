@@ -151,6 +151,18 @@ def test_value_written_between_two_losses_is_lost_again(ring):
         ring.client().get("role")
 
 
+def test_the_release_check_before_a_put_does_not_fail_on_a_lost_key():
+    with Ring(nodes=2, n=1, partitions=4, seed=1) as ring:
+        ring.world.judges = []
+        older = fill(ring)
+        ring.world.install("n2", "0.10.0")
+        lose_table(ring, older, "n1", "n2")
+        keys = [f"new{number}" for number in range(8)]
+        for key in keys:
+            ring.client()[key] = 1
+        assert [ring.client()[key] for key in keys] == [1] * len(keys)
+
+
 def test_one_intact_replica_supplies_the_lost_keys():
     with Ring(nodes=3, partitions=4, seed=1) as ring:
         ring.world.judges = []
