@@ -63,8 +63,7 @@ NOBODY = "dynamo://127.0.0.1:9"
 # The commands that do not connect to a ring.
 WITHOUT_URL = (
     *("completion", "config", "demo", "docs", "keys init", "keys renew"),
-    "keys update",
-    *("keys update", "node start", "restore", "salvage", "sim", "verify"),
+    *("keys update", "node bootstrap", "node start", "restore", "salvage", "sim", "verify"),
 )
 
 

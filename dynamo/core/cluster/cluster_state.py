@@ -171,9 +171,6 @@ class ClusterState:
         self._aborted_joiners: frozenset[str] = frozenset()
         self._members_stale = False  # such a node gained or lost a partition
         self.member_names: frozenset[str] = frozenset()  # the members of the ring
-        self.confirmed = context.store.get(RING, CONFIRMED_KEY) is not None
-        # Whether this node has created the ring or is confirmed. If not, it may lack any item.
-        self.is_complete = self.confirmed or context.store.get(RING, JOINING_KEY) is None
         # Departed names under which a node with an empty disk is running -> when it was last heard.
         self.applicants: dict[str, int] = {}
         self._awaited = ""
@@ -199,6 +196,9 @@ class ClusterState:
     # --- loading and bootstrapping ----------------------------------------------------------------
 
     def _load(self) -> None:
+        self.confirmed = self.store.get(RING, CONFIRMED_KEY) is not None
+        # Whether this node has created the ring or is confirmed. If not, it may lack any item.
+        self.is_complete = self.confirmed or self.store.get(RING, JOINING_KEY) is None
         self.turn.has_sites = self.store.get(RING, SITES_IN_USE) is not None
         if self.confirmed and self.store.get(RING, fixed_settings.KEY) is None:
             fixed_settings.store(self.store, self._config)

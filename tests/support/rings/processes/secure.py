@@ -29,6 +29,8 @@ class SecureProcessRing:
                 Path(name).mkdir()
                 for file in (f"{name}.toml", f"{name}.key", "cluster.secret"):
                     shutil.copy2(Path("ring", file), name)
+                for permit in Path("ring").glob(f"{name}.permit"):
+                    shutil.move(permit, name)
             command = [sys.executable, "-m", "dynamo", "node", "start", "-c", f"{name}.toml"]
             with open(f"{name}/log", "ab") as log:
                 self.processes[name] = subprocess.Popen(
