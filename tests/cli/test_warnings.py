@@ -31,7 +31,7 @@ OWN_LAYOUT = {
     "import_command.py _report": "warnings",
     "backup.py _print_details": "Shell.add_warnings",
     "config.py check": "warnings",
-    "config_steps.py print_new_ring": "warnings",
+    "config_steps.py print_ring": "warnings",
     "planview.py _warning_notes": "warnings",
     "restore.py _print_result": "warnings",
     "status.py print_warnings": "warnings",
@@ -102,10 +102,10 @@ def test_the_json_of_every_command_has_its_warnings(ending, monkeypatch):
         "export empty.jsonl -b typo",
         "get 1 -g g",
         "rollback carts.jsonl --dry-run",
-        "rollback carts.jsonl --delete-new --prefix a --prefix user: --yes",
+        "rollback carts.jsonl --yes --timeout 9 --timeout 10",
         "config init ring --force --client-port PORT",
         "status --timeout 5 --timeout 6",
-        "import carts.jsonl -b a -b default",
+        "import carts.jsonl --timeout 9 --timeout 10",
     ],
 )
 def test_the_json_has_the_same_warnings_as_the_text(line):
