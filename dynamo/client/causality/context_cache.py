@@ -44,8 +44,8 @@ from dynamo.client.causality.resent_puts import ResentPuts, Sibling
 
 KEYS_MAX = 10_000  # per cache; older reads move to the archive
 SHARED = 0  # the caller number under which `SharedContexts` archives its keys
-# Whose read the entry of a thread or task is based on: its own, that of a task which it has awaited
-# or only created, or that of any other caller or nobody.
+# The source of a thread's or task's entry: its own read, the read of a task that it has awaited or
+# created, or the shared entry, which may have no read.
 OWN, AWAITED, CREATED, BORROWED = range(4)
 UNKNOWN_KEYS_MAX, UNKNOWN_PUTS_MAX, UNKNOWN_BYTES_MAX = 100, 8, 64 << 10
 

@@ -60,7 +60,7 @@ class ReadModel:
     def __init__(self, has_small_caches: bool) -> None:
         self.now = count(1).__next__  # orders the events of one millisecond
         self.has_evicted = False  # reads have exceeded `max_context_bytes`
-        self.has_lost = False  # a put has found no trace of an evicted read
+        self.lost_keys: set[bytes] = set()  # for which a put found no trace of an evicted read
         self.partial = {b""}  # contexts that only fallback nodes have returned
         self._has_small_caches = has_small_caches  # so that keys which were only written drop out
         self._uses: dict[Hashable, dict[bytes, dict[int, Basis]]] = {}  # latest caller last
@@ -156,12 +156,12 @@ class ReadModel:
         """Return the uses on which the caller's next put may be based."""
         uses = self._callers_of(caller, key)
         own = uses.get(caller.number, Basis())
-        bases = [own]
-        if caller.scope == THREADS and uses and (False in own.is_own_read or self.has_lost):
+        bases, is_lost = [own], key in self.lost_keys
+        if caller.scope == THREADS and uses and (False in own.is_own_read or is_lost):
             *_, latest = uses.values()
             shared = latest._replace(is_read=((caller.scope, key) in self._read_keys,))
             bases = [own, shared] if own.contexts and self.has_evicted else [shared]
-        return [*bases, Basis()] if self.has_lost else bases
+        return [*bases, Basis()] if is_lost else bases
 
     def fault(self, caller: Identity, put: Op, ignores_reads: bool = False) -> str:
         """Return what is wrong with the first request of a put without `context=`, or ""."""

@@ -69,7 +69,7 @@ class RepeatableArchive(Archive):
     def was_evicted(self, caller: int, key: bytes) -> bool:
         is_remembered = super().was_evicted(self._number(caller), key)
         if not is_remembered and self._stored.get((caller, key)) and not self.get(caller, key):
-            self._model.has_lost = True
+            self._model.lost_keys.add(key)
         return is_remembered
 
 

@@ -61,6 +61,10 @@ RING = {
     "quorums": _feature(env.quorums, chance=0.25),
     "zones": _feature(option(zones=(("a", "b"), ("a", "b", "c")))),
     "interval durability": _feature(env.interval_durability),
+    "recreatable ring": _feature(option(is_recreatable=(True,)), chance=0.15),
+    "interrupted first start": _feature(
+        option(interrupts_first_start=(True,)), seen="first start interrupted", chance=0.2
+    ),
     "background syncs": _feature(option(sync_ms=(1, 3, 8)), seen="background_syncs", chance=0.5),
     "encoded frames": _feature(
         option(encode=(True,), split=(False, True)), seen="frame decoded by a client", chance=0.2
@@ -223,6 +227,9 @@ FAULTS = {
     "site partitions": _faults("site", chance=0.6, needs="sites"),
     "isolated clients": _feature(env.faults("rack"), steps.spare_node, seen="fault rack"),
     "disk loss": _faults("wipe", "torn", "power", "relapse"),
+    "unmounted disks": _feature(
+        option(unmounts=(True,)), seen="restarted on unmounted disks", chance=0.25
+    ),
     "corruption": _faults("forget", "rot", "block"),
     "disk errors": _faults("unreadable", "fsync", "full"),
     "wrong clock": _feature(env.wrong_clock, _EXPIRING, seen="fault restart"),
@@ -256,6 +263,8 @@ FEATURES = RING | ACTIONS | CALL_OPTIONS | CALLERS | SETTINGS | OPERATIONS | FAU
 # Pairs that no seed combines, in the order of `FEATURES`, each with the reason.
 ILLEGAL: dict[Pair, str] = {
     ("interval durability", "background syncs"): "commits do not wait for a sync at that level",
+    ("recreatable ring", "site wiped"): "the first site would create the ring again",
+    ("recreatable ring", "unmounted disks"): "the nodes would create the ring again",
 }
 
 

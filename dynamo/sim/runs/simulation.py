@@ -41,7 +41,7 @@ from dynamo.sim.failures.force import ForcedBranches
 from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.network import Network, NetworkConditions
-from dynamo.sim.runs import disk_space, final_checks, restoring
+from dynamo.sim.runs import disk_space, empty_starts, final_checks, restoring
 from dynamo.sim.runs.calm_stretches import CalmStretches
 from dynamo.sim.runs.evidence import EvidenceRecorder
 from dynamo.sim.runs.liveness import LivenessPhase
@@ -110,6 +110,9 @@ def run(
         try:
             watches = _load(scenario, world, forced, clients)
             rested_ms = _await_convergence(scenario, world)
+            if scenario.unmounts and rested_ms >= 0:
+                empty_starts.restart_unmounted(world)
+                _await_convergence(scenario, world)
             if scenario.disk_bytes and rested_ms >= 0:
                 disk_space.check_puts(world, scenario.rest_ms)
                 _await_convergence(scenario, world)
@@ -188,6 +191,7 @@ def _world_of(scenario: Draw, oracle: Oracle) -> World:
     counts = [step.weight for step in scenario.steps if step.verb == "replicas" and step.weight]
     world.census.n_min = min([scenario.copies, *counts])
     world.census.n_max = max([scenario.config.n, *counts])
+    world.census.is_recreatable = scenario.is_recreatable
     world.judges = [*world.judges, EvidenceRecorder(world)]
     if scenario.checks_handoff:
         world.judges = [*world.judges, HandoffChecker(world)]
@@ -219,10 +223,13 @@ def _load(
     scenario: Draw, world: World, forced: ForcedBranches, clients: list[SimClient]
 ) -> WatchClients:
     """Run the clients through the fault and liveness phases, until all have finished."""
+    if scenario.interrupts_first_start:
+        empty_starts.interrupt_first_start(world)
+        _await_convergence(scenario, world)
     for name in world.hosts:
         world.start(name)
     world.network.conditions = NetworkConditions()
-    world.run_until(300)  # let all nodes hear from each other
+    world.run_until(world.now_ms + 300)  # let all nodes hear from each other
     with forced.suspended():
         _add_sites(scenario, world)
     _install_buckets(scenario, world)
