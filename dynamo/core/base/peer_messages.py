@@ -151,12 +151,13 @@ class ChunkOk(Message, tag=96):
 
 
 class Ping(Message, tag=41):
-    """A probe. For the fields after `seq`, see `outliers`."""
+    """A probe. For the three fields after `seq`, see `outliers`."""
 
     seq: int  # negative in a round of outlier detection
     slow: dict[str, tuple[str, int]] = {}  # the nodes that the sender considers slow, and why
     suspects: list[str] = []  # nodes that the receiver should probe more often
     has_stalled: bool = False
+    unreached: list[str] = []  # members whose clocks the sender cannot read (see `ringtime`)
 
 
 class Pong(Message, tag=42):
@@ -167,6 +168,7 @@ class Pong(Message, tag=42):
     has_hints: bool = False  # for any node (see `put_ids`)
     median_ms: int = 0  # see `RingTime.median`
     only_for_others: bool = False  # none of its hints is for the receiver
+    relayed_ms: dict[str, int] = {}  # the clocks of `Ping.unreached`, as the sender knows them
 
 
 class Busy(Message, tag=94):

@@ -29,12 +29,17 @@ own clock. That of a node that is not a member is dropped, because it may never 
 the only reading, it remains as a second clock until another member responds. For the time before
 the first reading, see `startup_clock`.
 
+Nodes agree on the median only if they count the same clocks, but a restart loses all readings. A
+probe therefore names the members that its sender cannot reach, and the response relays their
+clocks. Of two readings of such a clock, the later one is kept. All connected nodes thus arrive at
+the same one, and a reading that has fallen behind in a suspension replaces no other.
+
 Stored timestamps are in ring time. They are equal on all replicas and are never adjusted.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 SLACK_MS = 50
 # A clock before this date (July 2017) was never set, as on a machine without a battery.
@@ -90,20 +95,41 @@ class RingTime:
 
     def record(
         self, peer: str, wall_ms: int, sent_at_ms: int, own_ms: int = 0, median_ms: int = 0
-    ) -> None:
+    ) -> bool:
         """Record that a peer's wall clock read `wall_ms` at local monotonic time `sent_at_ms`.
 
         `own_ms` is this node's wall clock at that time, and `median_ms` the result of the peer's
-        `median`, if they are known.
+        `median`, if they are known. Returns False if a jump of that clock made it unusable.
         """
         if own_ms and not self._explain_jump(peer, wall_ms - sent_at_ms, own_ms - sent_at_ms):
-            return
+            return False
         self._peer_median = {peer: median_ms - sent_at_ms} if median_ms >= SET_MS else {}
         if not SET_MS <= wall_ms < VALID_MS_MAX:
             self._offsets.pop(peer, None)
         else:
             self._offsets[peer] = wall_ms - sent_at_ms
             self._assumed = []
+        self._update_bounds()
+        return True
+
+    def readings(self, peers: Iterable[str], now_ms: int, wall_ms: int) -> dict[str, int]:
+        """Return the current time on the known clocks of these peers, for another node."""
+        if wall_ms - now_ms - self._own_ms > SLACK_MS:
+            return {}  # this machine may have been suspended
+        return {peer: now_ms + self._offsets[peer] for peer in peers if peer in self._offsets}
+
+    def record_relayed(self, peer: str, wall_ms: int, sent_at_ms: int, now_ms: int) -> None:
+        """Record another node's reading of a peer's clock, unless a later one is known.
+
+        Only its arrival time is certain. If the estimated `sent_at_ms` could advance a reading,
+        two nodes might keep advancing each other's.
+        """
+        if not SET_MS <= wall_ms < VALID_MS_MAX:
+            return
+        if peer in self._offsets:
+            self._offsets[peer] = max(self._offsets[peer], wall_ms - now_ms)
+        else:
+            self._offsets[peer] = wall_ms - sent_at_ms
         self._update_bounds()
 
     def _explain_jump(self, peer: str, offset_ms: int, own_ms: int) -> bool:

@@ -53,6 +53,13 @@ def one_node_stops(scenario: Draw) -> Draw:
     return replace(scenario, faults=(Fault(1_000 + 50 * (scenario.seed % 8), "kill", "n5", 2_000),))
 
 
+def restart_while_a_node_is_down(scenario: Draw) -> Draw:
+    """Each clock is a second later than the previous one, and the latest one's node is down."""
+    clocks = tuple((f"n{number}", 1_000 * number) for number in range(1, 6))
+    scenario = scenario_with(wrong_clock=clocks, load_ms=2_000, **SYNCHRONISED)(scenario)
+    return replace(scenario, faults=(Fault(200, "kill", "n5", 1_700), Fault(300, "kill", "n1", 50)))
+
+
 @bug("I20: a permanent key stays permanent", "I20", trigger=REWRITING)
 def rewrite_applies_the_default_ttl(patcher: Patcher) -> None:
     """`modify` gives a permanent key its bucket's default TTL."""
@@ -84,6 +91,12 @@ def ttl_starts_at_the_earlier_clock(patcher: Patcher) -> None:
     patcher.set(
         RingTime, "median", lambda self, now_ms, wall_ms: 0
     )  # so no node relays or stores one
+
+
+@bug("L3: connected nodes have one ring time", "L3", trigger=restart_while_a_node_is_down)
+def clocks_are_not_relayed(patcher: Patcher) -> None:
+    """A restarted node does not count the clock of a member that is down, but its peers do."""
+    patcher.set(RingTime, "readings", lambda *_: {})
 
 
 @bug("I1: a saved field of a web session stays", "I1", trigger=SAVING, rare=True)

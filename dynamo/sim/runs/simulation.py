@@ -32,6 +32,7 @@ from dynamo.sim.checkers.lag import LagChecker
 from dynamo.sim.checkers.lww import install
 from dynamo.sim.checkers.oracle import Oracle, StopRun, Violation
 from dynamo.sim.checkers.performance import DrainChecker, LatencyChecker
+from dynamo.sim.checkers.ring_time import RingTimeChecker
 from dynamo.sim.clients.actions import BUCKETS, choose
 from dynamo.sim.clients.watchers import WatchClients
 from dynamo.sim.clients.workload import LoadPacer, SimClient
@@ -192,7 +193,7 @@ def _world_of(scenario: Draw, oracle: Oracle) -> World:
     world.census.n_min = min([scenario.copies, *counts])
     world.census.n_max = max([scenario.config.n, *counts])
     world.census.is_recreatable = scenario.is_recreatable
-    world.judges = [*world.judges, EvidenceRecorder(world)]
+    world.judges = [*world.judges, EvidenceRecorder(world), RingTimeChecker(world)]
     if scenario.checks_handoff:
         world.judges = [*world.judges, HandoffChecker(world)]
     if scenario.checks_drain:

@@ -32,7 +32,9 @@ def test_every_kind_has_a_number_and_one_direction():
 
 def test_unknown_message_kinds_and_trailing_fields_are_ignored():
     """Newer releases may add either."""
-    got = frames.decode_frame(frame((200, "new"), (41, 7, {}, [], False, "more")), TAG, m.FROM_PEER)
+    got = frames.decode_frame(
+        frame((200, "new"), (41, 7, {}, [], False, [], "more")), TAG, m.FROM_PEER
+    )
     assert got[3] == [PING]
 
 
