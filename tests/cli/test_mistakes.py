@@ -93,6 +93,8 @@ CHANGES_DATA = {
     *("add", "bench", "bucket clear", "bucket set", "delete", "demo", "gateway", "import", "put"),
     *("repair", "resolve", "rollback", "touch"),
 }
+# See `tests/system/test_ring_creation.py`.
+CREATES_RING = {"node bootstrap"}
 WRITES_FILES = {"backup", "export", "sim shrink"}
 READS = {
     *("bucket list", "bucket show", "cluster plan", "completion", "config check", "config show"),
@@ -113,7 +115,7 @@ def command_names(group: click.Group) -> Iterator[str]:
 
 def test_every_command_is_classified():
     classified = [*CHANGES_RING, *CHANGES_HOSTS, *CHANGES_DATA, *WRITES_FILES, *READS]
-    assert sorted(command_names(cli)) == sorted(classified)
+    assert sorted(command_names(cli)) == sorted([*classified, *CREATES_RING])
 
 
 @pytest.mark.parametrize("url", ["dynamo://staging:7001", "dynamo://127.0.0.1:7001"])
