@@ -27,14 +27,9 @@ CONFIG = "node.toml"
 def permit_new_ring(path: Path, founders: Sequence[str]) -> None:
     """Let `founders` create a ring. Raises ConfigurationError if the directory has held one."""
     unused = list(path.glob(f"*/{permit.permit_file(Path(CONFIG))}"))
-    names = "ring.json", LOCATION_FILE, *access_keys.PRIVATE_FILES
-    traces = [path / name for name in names if (path / name).exists()] + node_directories(path)
-    if (path / "ring.json").exists() or (traces and not unused and not _was_in_memory(path)):
-        raise ConfigurationError(
-            f"{path} holds a ring, but none of its nodes has data in NODE/{DATA}",
-            hint="Mount or restore the data. To start an empty ring instead, use another path, or "
-            f"run: rm -r {shlex.join(map(str, traces))}",
-        )
+    is_new = bool(unused) or not _ring_files(path) or _was_in_memory(path)
+    if (path / "ring.json").exists() or not is_new:
+        raise lost_ring_error(path)
     for name in founders:
         check_links(path / name)
         make_directory(path / name)
@@ -42,6 +37,20 @@ def permit_new_ring(path: Path, founders: Sequence[str]) -> None:
     for file in unused:
         if file.parent.name not in founders:  # the interrupted ring had more nodes
             file.unlink()
+
+
+def _ring_files(path: Path) -> list[Path]:
+    names = "ring.json", LOCATION_FILE, *access_keys.PRIVATE_FILES
+    return [path / name for name in names if (path / name).exists()] + node_directories(path)
+
+
+def lost_ring_error(path: Path) -> ConfigurationError:
+    """Return the error for a directory whose ring has lost the data of every node."""
+    return ConfigurationError(
+        f"{path} holds a ring, but none of its nodes has data in NODE/{DATA}",
+        hint="Mount or restore the data. To start an empty ring instead, use another path, or "
+        f"run: rm -r {shlex.join(map(str, _ring_files(path)))}",
+    )
 
 
 def _was_in_memory(path: Path) -> bool:

@@ -591,6 +591,8 @@ class RingLifecycle:
             time.sleep(max(0.02, min(0.5, (time.monotonic() - began) / 10)))
 
     def _are_ready(self, names: list[str], others: list[str], statuses: dict[str, Any]) -> bool:
+        if not self._is_open and all(statuses.get(x, {}).get("awaits_ring") for x in self.nodes):
+            self._check_has_ring()
         for name in names:
             mine = statuses.get(name)
             if mine is None or not mine["ready"]:
@@ -602,6 +604,13 @@ class RingLifecycle:
                 if not mine["peers"].get(other) == theirs["peers"].get(name) == "up":
                     return False
         return True
+
+    def _check_has_ring(self) -> None:
+        """Raise ConfigurationError if every node has started with an empty store and no permit."""
+        views = self._transport.status(self._addresses(self.nodes), reports.MEMBERS, REQUEST_S)
+        known = {member["status"] for view in views.values() for member in view["members"]}
+        if len(views) == len(self.nodes) and known <= {"out"}:
+            raise creation.lost_ring_error(self.path)
 
     def _blocked_at(self, name: str) -> list[str]:
         """The nodes that the network partition separates from `name`."""

@@ -48,3 +48,15 @@ def test_an_interrupted_creation_leaves_no_permit_for_a_second_ring(tmp_path, mo
     (tmp_path / "ring.json").unlink()
     with pytest.raises(dynamo.ConfigurationError, match="has data"):
         local(tmp_path).open()
+
+
+@pytest.mark.rocksdb
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_ring_whose_stores_are_all_empty_is_refused(tmp_path, nodes):
+    with dynamo.local(nodes=nodes, path=tmp_path, partitions=4) as ring:
+        for name in ring.nodes:
+            ring.kill(name)
+    for log in tmp_path.glob("n?/data/[0-9]*.log"):
+        log.write_bytes(b"")
+    with pytest.raises(dynamo.ConfigurationError, match="has data"):
+        dynamo.local(path=tmp_path, partitions=4).open()

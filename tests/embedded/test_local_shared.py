@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import shutil
 import signal
 import stat
@@ -212,7 +213,9 @@ def test_opening_a_running_ring_with_other_settings_names_the_difference(path: P
             ({"n": 2}, "n=3, not n=2"),
         ):
             asked = {"nodes": 1, "partitions": 8, **options}
-            with pytest.raises(dynamo.ConfigurationError, match=sentence.format(ring.url)):
+            with pytest.raises(
+                dynamo.ConfigurationError, match=sentence.format(re.escape(ring.url))
+            ):
                 local(path=path, **asked).client(timeout=10)
         assert one(path).open().url == ring.url
 

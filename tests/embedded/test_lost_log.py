@@ -54,6 +54,8 @@ def test_a_node_that_cannot_save_its_log_rejects_puts_and_deletes(tmp_path, caps
 @pytest.mark.rocksdb
 def test_health_reports_a_start_without_the_latest_writes(tmp_path, capsys):
     with dynamo.local(1, tmp_path, partitions=4) as ring:
+        ring.stop("n1")
+        ring.start("n1")  # the ring's own state is now in a table
         ring.kill("n1")
         os.truncate(log_of(tmp_path / "n1/data"), 0)
         ring.start("n1")

@@ -10,6 +10,7 @@ import dynamo
 from dynamo.cli.main import main
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.processes import NodeFailed
+from tests.support.rings.urls import without_key
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
@@ -36,13 +37,16 @@ def test_a_moved_directory_serves_reads_refuses_writes_and_stays_whole(tmp_path,
 
 def test_writes_and_health_name_the_directory_instead_of_a_full_disk(tmp_path, capsys):
     with dynamo.local(nodes=1, path=tmp_path / "ring") as ring, ring.client(timeout=2) as kv:
-        url, kv["k"] = ring.url, 1
+        key = shutil.copy(ring.path / "admin.key", tmp_path)
+        url, kv["k"] = f"{without_key(ring.url)}?key={key}", 1
         shutil.rmtree(ring.path)
         with pytest.raises(dynamo.QuorumUnavailable, match="data directory is missing"):
             kv.put("k", 1)
         with pytest.raises(dynamo.QuorumUnavailable, match="data directory is missing"):
             kv.delete("k")
         assert kv["k"] == 1
+        with pytest.raises(dynamo.ConnectionFailed, match="moved, replaced or deleted"):
+            ring.client()
         assert main(["health", "--url", url]) != 0
         output = " ".join("".join(capsys.readouterr()).split())
         assert "data directory is missing" in output
