@@ -20,6 +20,7 @@ from dynamo.bulk.records import format_line
 from dynamo.bulk.streams import open_stdout
 from dynamo.cli.common import exits
 from dynamo.core.cluster.ring import full_key
+from dynamo.server.startup import permit
 from tests.support.commands import run_json, run_text
 
 LINES = [format_line(full_key(b"b", b"k%d" % at), [b"\x01\x07"], b"") for at in range(5)]
@@ -141,6 +142,7 @@ class TestCommands:
         self.stop_before_the_rename(capsys, monkeypatch)
         ring.kill("n1")
         (ring.path / "n1/data").rename(ring.path / "old")
+        permit.issue([ring.path / "n1/node.toml"])
         ring.start("n1")
         with ring.client(timeout=30) as kv:
             kv.put_many(KEYS).check()
