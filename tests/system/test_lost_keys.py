@@ -33,8 +33,12 @@ def damage(data, engine):
 
 
 def missing(ring):
+    """Count the keys that raise. A lost one must not be read as absent."""
     with ring.client(timeout=30) as kv:
-        return len(kv.get_many(list(KEYS), raise_on_error=False).missing)
+        results = kv.get_many(list(KEYS), raise_on_error=False)
+    assert not results.missing
+    assert all(isinstance(error, dynamo.DataLost) for error in results.failed.values())
+    return len(results.failed)
 
 
 def replace_disks(ring, *names):
@@ -74,11 +78,13 @@ def test_lost_keys_are_reported_until_a_backup_brings_them_back(
         replace_disks(ring, "n2", "n3")
         for name in "n2", "n3", "n1":
             ring.start(name)
+        dynamo.connect(ring.url, wait=60).close()
         assert until(gone, 60)
         assert "LOST" in shown("repair", "--scrub")
-        lost = missing(ring)
+        unreadable, lost = missing(ring), gone()[0]["keys"]
         count = "an unknown number of" if engine == "sqlite" else lost
-        assert lost == len(KEYS) if engine == "sqlite" else 0 < lost < len(KEYS)
+        # A lost range can include the intact keys at its ends.
+        assert unreadable == len(KEYS) if engine == "sqlite" else 0 < lost <= unreadable < len(KEYS)
 
         replace_disks(ring, "n1")
         ring.start("n1")

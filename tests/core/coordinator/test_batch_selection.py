@@ -18,7 +18,7 @@ from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.manual.paired import REPLICAS, PairedManualRing, one_partition
 
 # Everything else in `m.Put` must take the general path, including what is added later.
-SAFE_FLAGS = (m.SLOPPY, m.PLAIN, m.RESERVE, m.IF_SAME, m.NO_TTL, m.ALWAYS_AVAILABLE)
+SAFE_FLAGS = (m.ALLOW_LOST, m.SLOPPY, m.PLAIN, m.RESERVE, m.IF_SAME, m.NO_TTL, m.ALWAYS_AVAILABLE)
 SAFE_FIELDS = (
     *("req", "timeout_ms", "key", "ver", "phase", "mode", "context", "put_id", "w", "flags"),
     *("ttl_ms", "value", "expires_ms", "reservation", "routing", "omit"),
