@@ -29,6 +29,7 @@ from dynamo.hosts.model import (
 from dynamo.hosts.node_files import ConfigText, ring_identity
 from dynamo.hosts.ssh import Connection
 from dynamo.server.backups.manifest import RESTORED
+from dynamo.server.startup.bootstrap_request import NO_RING_FILE
 
 LABEL = "dynamo-fact"  # a login script may print other lines
 UNIT_STATES = "active,activating,deactivating"
@@ -114,7 +115,7 @@ def _observe_node(
         "exists": f"test -d {data} && echo yes",
         "disk": f'test -d {disk} && test "$(findmnt -no TARGET -T {disk})" != / && echo yes',
         "data": f"ls -A {data} | head -n 1",
-        "no-ring": f"ls {data}/no-ring",
+        "no-ring": f"ls {data}/{NO_RING_FILE}",
         "restored": f"cat {data}/{RESTORED}",
         "changed": f"find {data}/ -type f -newer {data}/{RESTORED} | head -n 1; ls {data}/pid",
     }
