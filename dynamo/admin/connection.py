@@ -247,10 +247,13 @@ class AdminConnection:
             if ring is not None and _is_complete(ring):
                 return ring
         reasons = {name: view["closed"] for name, view in views.items()}
+        # After its first sentence, the reason of each empty node has the same advice.
+        parts = [reasons[name].partition(". ") for name in sorted(reasons, key=natural_order)]
+        causes = "; ".join(cause for cause, _, _ in parts) or "the nodes are starting"
         raise ConnectionFailed(
-            f"no ring is available yet: {'; '.join(reasons.values()) or 'the nodes are starting'}",
+            f"no ring is available yet: {causes}",
             reasons,
-            hint="Check the nodes' logs and seeds",
+            hint=next((text for *_, text in parts if text), "Check the nodes' logs and seeds"),
         )
 
     def _refuse_unsupported_ring(self) -> None:

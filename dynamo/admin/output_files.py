@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from dynamo.admin.consequences import Risk, unsafe
+from dynamo.admin.consequences import OVERWRITE, Risk, unsafe
 from dynamo.osutil.file_owners import check_links
 from dynamo.osutil.fsync import write_synced, write_user_file
 from dynamo.osutil.textfile import decode_text
@@ -60,7 +60,7 @@ def replacement_risk(path: Path, why: str = "") -> Risk | None:
     if not os.path.isfile(path) or not path.stat().st_size:
         return None
     effect = f"this replaces {path}{why and f', which {why}'}"
-    return Risk(effect, "That cannot be undone: to keep the file, choose another name")
+    return Risk(effect, "That cannot be undone: to keep the file, choose another name", OVERWRITE)
 
 
 def check_output(path: Path, accept_risk: Callable[[Risk], None]) -> None:

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 OFFLINE = (
     *("completion", "config", "demo", "docs", "node start", "node stop", "restore", "salvage"),
     *("hosts restore", "hosts start", "keys init", "keys renew", "keys update", "sim", "verify"),
+    "node bootstrap",
 )
 # Commands that inherit --group, and those that inherit --bucket.
 IN_GROUP = frozenset({

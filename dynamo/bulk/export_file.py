@@ -260,15 +260,18 @@ class ExportFile:
         if not self.replaces_keys:
             return None
         origins: set[ExportOrigin] = set()
+        is_export = False
         with (
             suppress(OSError, EOFError, zlib.error),
             gzip.open(self.path) if self._compresses else self.path.open("rb") as lines,
         ):
-            if lines.read(len(EXPORT_START)) == EXPORT_START:
+            if is_export := lines.read(len(EXPORT_START)) == EXPORT_START:
                 lines.seek(0)
                 origins = read_origins(lines)
         reasons = {_difference(old, new) for old in origins} or {"is not a complete export"}
-        return replacement_risk(self.path, max(reasons)) if any(reasons) else None
+        risk = replacement_risk(self.path, max(reasons)) if any(reasons) else None
+        is_origin_unknown = is_export and not any(old.ring for old in origins)
+        return risk._replace(flag="") if risk and is_origin_unknown else risk
 
     def discard(self) -> None:
         """Remove the partial file, and leave the output as it was."""

@@ -28,7 +28,7 @@ from dynamo.bench.workloads.definition import Workload
 from dynamo.bench.workloads.values import CorruptValue
 from dynamo.cli import benchview
 from dynamo.cli.common import exits
-from dynamo.cli.common.changing import confirm
+from dynamo.cli.common.changing import ALLOW_OVERWRITE, confirm
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.client.formatting import duration_text, escaped, plural
 from dynamo.core.base import reports
@@ -75,6 +75,7 @@ _UNITS = {None: 1, "k": 1 << 10, "m": 1 << 20}
     metavar="DIR",
     help="Save the result and a report with plots. Requires dynamo-ring[bench].",
 )
+@ALLOW_OVERWRITE
 @click.option("--yes", "-y", is_flag=True, help="Skip the confirmation prompts.")
 def bench(
     shell: Shell, name: str, rate: float | None, p99: str, seconds: float | None,

@@ -27,7 +27,7 @@ from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.embedded import pidfile
 from dynamo.embedded.child_process import ChildProcess
 from dynamo.net.addresses import Address
-from dynamo.osutil.file_owners import acting_as, check_links, owner_of
+from dynamo.osutil.file_owners import acting_as, check_links, owner_of, private_opener
 from dynamo.osutil.fsync import make_directory, update_synced
 from dynamo.server.cache_table import PATH_VARIABLE
 from dynamo.server.config import COLD_START_VARIABLE
@@ -123,7 +123,7 @@ class NodeProcess:
         try:
             self._shorten_log()
             stdin = self._open_stdin() if self._open_stdin is not None else subprocess.PIPE
-            with open(self._log, "ab") as log:
+            with open(self._log, "ab", opener=private_opener) as log:
                 self._log_began = log.tell()
                 self._popen = ChildProcess(
                     [_python(), *_COMMAND, "-c", str(file)],

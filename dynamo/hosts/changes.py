@@ -216,10 +216,11 @@ def restore_node(
         backup,
     )
     record = f"{STATE}/{node.name}{RESTORING}"
+    flags = "--force --allow-mixed-backups" if force else ""
     result = connection.attempt(
         f"""{cleanup}
         echo {checksum} > {record}; sync {record}; rmdir {node.data_dir} 2> /dev/null || true
-        {DYNAMO} restore {copy}/{node.name} -c {STATE}/{node.name}.toml {"--force" * force} 2>&1"""
+        {DYNAMO} restore {copy}/{node.name} -c {STATE}/{node.name}.toml {flags} 2>&1"""
     )
     if result.code:
         raise HostError(f"{node.name} was not restored on {connection.host}:\n{result.text}")

@@ -122,7 +122,8 @@ def test_the_files_of_a_node_and_of_its_backup_are_refused(engine):
     assert_protected("ring --svg out", Path("out"))
     before = Path("data/CURRENT").read_bytes()
     os.link("data/CURRENT", "hard")
-    succeed("ring --svg hard", "export data/night.jsonl", "export data/night.jsonl")
+    succeed("ring --svg hard --allow-overwrite")
+    succeed("export data/night.jsonl", "export data/night.jsonl")
     assert Path("data/CURRENT").read_bytes() == before
 
 
@@ -137,12 +138,21 @@ def test_replacing_another_file_asks_at_a_terminal(command):
 
 
 @pytest.mark.parametrize("line", ["export out", "ring --svg out"])
-@pytest.mark.parametrize(("option", "typed"), [("", None), ("", "yes"), ("--yes", "no")])
-def test_another_file_is_replaced_after_a_warning(line, option, typed):
+@pytest.mark.parametrize(("option", "typed"), [("--allow-overwrite", None), ("", "yes")])
+def test_another_file_is_replaced_only_with_a_flag_or_an_answer(line, option, typed):
     Path("out").write_text('{"id": "7", "secret": "a record of the user"}\n')
+    for outcome in run(line), run(f"{line} --yes", typed="yes"):
+        assert (outcome.code, "--allow-overwrite" in outcome.err) == (REFUSED, True)
+    assert "a record" in Path("out").read_text()
     outcome = run(f"{line} {option}", typed)
     assert (outcome.code, outcome.err.count("Warning: this replaces out")) == (OK, 1)
     assert "a record" not in Path("out").read_text()
+    assert "Warning" not in succeed(line).err
+
+
+def test_an_export_of_unknown_origin_is_replaced_after_a_warning():
+    Path("out").write_text('{"bucket":"shop","key":"a","siblings":[1]}\n')
+    assert "Warning: this replaces out" in succeed("export out").err
 
 
 @pytest.mark.parametrize("file", ["out", "out.gz"])

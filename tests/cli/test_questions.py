@@ -79,7 +79,7 @@ def test_the_terminal_shows_the_risk_and_the_question(redirection, typed, code):
 )
 def test_without_a_terminal_to_ask_on_a_command_acts_as_in_a_script(script, is_controlling):
     for line, code, text in (
-        ("export out", OK, "Warning: this replaces out"),
+        ("export out", REFUSED, "--allow-overwrite"),
         ("bucket clear default", REFUSED, "Add --yes"),
     ):
         status, shown = at_terminal(script.format(f"{DYNAMO} {line}"), "no", is_controlling)

@@ -156,7 +156,7 @@ def test_every_query_returns_data(
     gateway_ports = free_ports(1)
     gateway = ("gateway", "--port", "0", "--metrics", f"127.0.0.1:{gateway_ports[0]}")
     with (
-        dynamo.local(sites={"eu": 2, "us": 1}, n=1, r=1, w=1, partitions=4) as ring,
+        dynamo.local(sites={"eu": 2, "us": 1}, n=1, r=1, w=1, partitions=4, auth=False) as ring,
         ring.client(timeout=60) as kv,
         served(*gateway, "--url", ring.url) as url,
         scraping(

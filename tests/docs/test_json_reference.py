@@ -298,7 +298,10 @@ def test_real_output_matches_the_reference(
         ports = f"--client-port {client} --peer-port {peer}"
         monkeypatch.setenv("DYNAMO_URL", run(f"config init ring --nodes 3 --secure {ports}")["url"])
         monkeypatch.setenv("DYNAMO_KEY", "ring/admin.key")
+        for permit in Path("ring").glob("*.permit"):
+            permit.unlink()
         session.start(*(f"node start -c ring/n{number}.toml" for number in (1, 2, 3)))
+        run("node bootstrap -c ring/n1.toml")
         run("health --wait 60s")
         Path("tokens").touch(0o600)
         Path("tokens").write_text(f"{'t' * 32} ring/admin.key")

@@ -117,6 +117,7 @@ def test_stores_and_their_copies_are_private_without_authentication(tmp_path, en
         run("backup", out / "written", "--url", ring.url)
         run("backup", out / "fetched", "--fetch", "--url", ring.url)
         assert exposed(data) == []
+        assert mode_of(path / "n1" / "node.log") == 0o600
     for target in ENGINES:
         run("salvage", data, "--into", out / target, "--engine", target)
     run("salvage", out / "fetched" / "n1", "--into", out / "salvaged")

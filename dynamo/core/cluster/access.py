@@ -214,7 +214,7 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
     if not cluster.keys:
         raise Refusal(
             "this ring does not use authentication",
-            "dynamo config init DIR --secure",
+            "dynamo docs security#enable-authentication",
             code="wrong_state",
         )
     held = cluster.keys.get(name)
