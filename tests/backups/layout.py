@@ -6,9 +6,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from dynamo.server.startup import permit
+from dynamo.server.startup.permit import permit_file
 from tests.backups.ring import TIMEOUT_MS
 
+PERMIT = str(1 << 62)  # a random one would make seeds irreproducible
 # Short timers, so that hints, transfers and purges fit between two requests of a command.
 TUNING = f"""[tuning]
 timeout_ms_max = {TIMEOUT_MS}
@@ -45,7 +46,7 @@ class Layout(NamedTuple):
         members = "".join(f"[[members]]\n{self._entry(name)}" for name in names)
         for name in names:
             (folder / f"{name}.toml").write_text(self._head(name) + members)
-        permit.issue(folder / f"{name}.toml" for name in names)
+            permit_file(folder / f"{name}.toml").write_text(PERMIT)
 
     def write_joiner(self, folder: Path, name: str, members: Iterable[str]) -> None:
         seeds = ", ".join(self.address(member, is_peer=True) for member in members)

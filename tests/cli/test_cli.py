@@ -94,7 +94,8 @@ def test_help_begins_with_examples_and_names_the_common_options(
         assert f"dynamo {words.split()[0]}" in out.partition("Usage:")[0]
         assert "--json" in out
         assert ("  --url URL" in out) != words.startswith(WITHOUT_URL)
-        assert ("  --timeout TIME" in out) == (words == "demo" or not words.startswith(WITHOUT_URL))
+        has_timeout = words in ("demo", "node bootstrap") or not words.startswith(WITHOUT_URL)
+        assert ("  --timeout TIME" in out) == has_timeout
         assert max(map(len, out.splitlines())) <= 100
 
 

@@ -57,7 +57,7 @@ ADDED = {
     "KEYS": [0], "PARENTS": [False], "LEAVES": [0, None, 0],
     "ROOTS_ARE": [None, None], "KEYS_ARE": [None, 0],
     "GOSSIP": [0, ""], "BUCKETS": [0, ""], "ITEMS": [0, 0, 0],
-    "PING": [{}, [], False], "PONG": [0, {}, [0, 0, 0], False, 0, False],
+    "PING": [{}, [], False, []], "PONG": [0, {}, [0, 0, 0], False, 0, False, {}],
 }  # fmt: skip
 # Items are encoded as arrays, so only the order of these fields is part of the format.
 ITEMS = {

@@ -338,6 +338,7 @@ def test_restore_and_stop_detect_a_running_node_without_an_access_key(
         with pytest.raises(Refused, match=rf"n1 is running \(process {holder.pid}\)"):
             restore._check_stopped(rig.settings, config)
     restore._check_stopped(rig.settings, config)  # another process is listening on its port
+    (rig.directory / "admin.key").unlink()
     with Shell(False, None, 0.1) as shell, pytest.raises(Refused, match="an access key"):
         stopping._check(shell, rig.settings)
 
