@@ -12,9 +12,9 @@ from dynamo.admin.access_keys import missing_admission
 from dynamo.admin.backup import BACKUP_S, back_up_nodes
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.drain import DRAIN_S, await_hint_delivery, check_drain, drain_target, set_draining
-from dynamo.admin.errors import Refused, Unhealthy
+from dynamo.admin.errors import Refused, Unfinished, Unhealthy
 from dynamo.admin.progress import ProgressCallback, ignore_progress
-from dynamo.admin.repair import REPAIR_S, run_repair, select_partitions
+from dynamo.admin.repair import REPAIR_S, accept_losses, run_repair, select_partitions
 from dynamo.admin.survey import collect_survey
 from dynamo.admin.tasks import (
     await_task,
@@ -404,6 +404,16 @@ class RingOperations:
             unsynced=tuple(sorted(outcome.differing + outcome.not_compared)),
             lost_keys=len(outcome.corrupt_keys) + lost,
         )
+
+    def accept_loss(self) -> None:
+        """Accept the loss of the keys that no replica has, as `dynamo repair accept` does.
+
+        Reads stop raising `dynamo.DataLost`, and return what is left: a key can be missing, or have
+        a value that was replaced or deleted. Raises Unfinished if some reads may still fail.
+        """
+        with self._connection.suggestions():
+            if problem := accept_losses(self._connection).problem:
+                raise Unfinished(f"the loss was not accepted on every node. {problem}")
 
     def backup(
         self,

@@ -53,6 +53,7 @@ class ExportJob:
         ring = connection.ring()
         match = _match(connection, bucket, prefix)
         self._raw = Raw(connection.client(timeout=connection.timeout or CALL_S, tries=CALL_TRIES))
+        self._raw.allow_lost()
         self._connection = connection
         self._r = r
         self._file: ExportFile | None = None
@@ -118,6 +119,8 @@ class ExportJob:
 
         export_keys(self._raw, walk, output.write, self.totals, advance, on_stall)
         self.gaps = [*dict.fromkeys(gaps + _ring_gaps(self._connection))]  # it may find corruption
+        if walk.has_lost_range:
+            self.gaps.append("some key ranges are lost. Values in those may also be outdated")
         may_have_skipped = walk.lost or (self.scope.allows_partial and self.totals.resumed)
         output.finish(self.totals.keys, bool(self.gaps or may_have_skipped), self._origin)
         self.totals.bytes += output.added_bytes

@@ -108,6 +108,8 @@ class RollbackSource:
                 stored = [Stored(x[dvv.PAYLOAD], x[dvv.EXPIRES_MS]) for x in values]
                 yield full, SavedKey(stored, dvv.are_identical(values))
         self.rings = {backup.ring} if backup.ring else set()
+        for name in backup.nodes_with_losses:
+            self.gaps.append(f"{name} had lost keys, so its saved values may be outdated")
         notes = [*backup.notes.values()]
         absent = absent_members(notes)
         if len(absent) > 1 and not self.gaps:  # a replica and a fallback node can acknowledge

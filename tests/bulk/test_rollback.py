@@ -70,7 +70,7 @@ def snapshot(kv):
     raw = Raw(kv)
     walk, saved = raw.walk(r="all"), {}
     while not walk.complete:
-        saved |= {x.full: SavedKey(*StoredKey.of(x.response)[1:]) for x in raw.fetch(walk)}
+        saved |= {x.full: SavedKey(*StoredKey.of(x.response)[1:3]) for x in raw.fetch(walk)}
     return saved
 
 

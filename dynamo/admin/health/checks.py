@@ -349,7 +349,7 @@ def losses(inputs: CheckInput) -> Iterator[Finding]:
                 "bring them back from a backup with dynamo import, dynamo rollback or dynamo "
                 f"restore, or give them up with {suggest.command('repair accept')}. Replace the "
                 f"disk of {name}, unless you already have",
-                f"reads of these keys find nothing: {suggest.from_node(LOSS_FIX)}",
+                f"reads of their key ranges fail: {suggest.from_node(LOSS_FIX)}",
                 DEGRADED,
                 nodes=(name,),
             )

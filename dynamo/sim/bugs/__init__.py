@@ -31,6 +31,7 @@ from dynamo.sim.bugs import (
     groups,
     ids,
     listings,
+    losses,
     membership,
     merges,
     moves,
@@ -82,6 +83,7 @@ BUGS: dict[str, InjectedBug] = {
         listings,
         batches,
         shared_keys,
+        losses,
     )
     for bug in module.bug.entries
 }

@@ -89,8 +89,11 @@ Violations are reported under these ids, each checked in whole or in part:
                 vote or sweep mark (`full_disks`)
   I39  part     a node with an unsupported release counts as down and gets no put until it is
                 upgraded, and any earlier release keeps the gate closed (`peer_releases`)
+  I40  end      after a lost table, no read returns an older state, and reads fail only for keys
+                that no replica has and that were not written since (`loss_drill`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks; no
                 timestamp is ahead of every node's ring time (`rewrites`)
+  G9   end      nodes whose disks are all empty have no ring (`empty_starts`)
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected
   N0            no node or client engine raises an exception

@@ -11,6 +11,7 @@
     verdict   the oracle compares the results with the client history
     drill     further faults test what the admin tools report (`drill`)
     restore   several nodes are restored from backups that missed a purge (`restore_drill`)
+    loss      the replicas of a partition lose a table (`loss_drill`)
 
 Each concern has its own random generator derived from the seed, so changing one (fewer clients, no
 faults) does not affect the others.
@@ -134,6 +135,10 @@ def run(
                 from dynamo.sim.runs.restore_drill import RestoreDrill
 
                 RestoreDrill(world, _convergence_limit_ms(scenario, world)).run()
+            if scenario.drills and not oracle.violations:
+                from dynamo.sim.runs.loss_drill import LossDrill
+
+                LossDrill(world, _convergence_limit_ms(scenario, world)).run()
         except StopRun:
             pass
         except Exception as error:  # an exception from a node or client is a violation too
