@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from msgspec.structs import replace
-
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.backups.keys import SalvageTotals, merged_keys
 from dynamo.backups.ring_identity import stored_ring
@@ -36,9 +34,7 @@ def salvage_keys(
         for line in export_lines(readers, totals, aside, advance):
             output.write(line)
         missing = UnreadableData.of(readers, progress)
-        ring = stored_ring(readers.values())
-        # The last line is then that of an export without an access key.
-        origin = ExportOrigin(replace(ring, id="") if ring and ring.tag else ring)
+        origin = ExportOrigin(stored_ring(readers.values()))
         output.finish(totals.keys, missing.any or bool(totals.corrupt_keys), origin)
         totals.bytes += output.added_bytes
         return totals, missing

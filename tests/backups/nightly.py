@@ -31,11 +31,11 @@ class NightlyJob:
         self.ring = ring = BackupSimulatedRing(folder / "ring", rng)
         secret = RingSecret(rng.randbytes(ID_BYTES).hex(), rng.randbytes(SECRET_BYTES).hex())
         secret.write(ring.folder / "cluster.secret")
-        Layout("rocksdb", 3, 4).write_founders(ring.folder, NAMES)
         self.workload = Workload(ring, rng, Counter())
         self.start_empty()
 
     def start_empty(self) -> None:
+        Layout("rocksdb", 3, 4).write_founders(self.ring.folder, NAMES)
         for name in NAMES:
             self.ring.add(name)
         self.ring.start(NAMES)

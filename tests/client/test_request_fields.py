@@ -37,8 +37,9 @@ SERVED_BY_DIRECT_READS = {"r"}
 # These affect neither the choice of nodes nor the timers, or `ordinary_requests` applies them.
 ORDINARY = {"r", "w", "ttl_ms", "payload", "expires_ms", "stamp_ms", "reservation", "omit"}
 ORDINARY_FLAGS = {
-    m.Get: m.SLOPPY,
+    m.Get: m.SLOPPY | m.ALLOW_LOST,
     m.Put: m.SLOPPY
+    | m.ALLOW_LOST
     | m.DURABLE
     | m.DELETE
     | m.IF_SAME

@@ -51,7 +51,8 @@ MESSAGES = {
 # Fields that later versions appended to messages, with the defaults for senders that omit them.
 ADDED = {
     "PUT": [0, 0, 0, 0, 0, 0], "GET": [0], "RING": ["", ""], "STATUS": ["", []], "STATUS_IS": [""],
-    "PUT_OK": [b"", 0, 0, 0, 0, None, None, 0], "GET_OK": [0, b"", 0, 0, 0, None, 0, None, None],
+    "PUT_OK": [b"", 0, 0, 0, 0, None, None, 0],
+    "GET_OK": [0, b"", 0, 0, 0, None, 0, None, None, False],
     "CONFLICT": [0, 0, 0],
     "ASK_ID": [0], "ID_IS": [0, 1], "REPLICATE_OK": [0],
     "KEYS": [0], "PARENTS": [False], "LEAVES": [0, None, 0],

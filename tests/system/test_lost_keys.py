@@ -78,6 +78,8 @@ def test_lost_keys_are_reported_until_a_backup_brings_them_back(
         replace_disks(ring, "n2", "n3")
         for name in "n2", "n3", "n1":
             ring.start(name)
+        if engine == "sqlite":  # the ring's state is lost with the database
+            run_text(capsys, "node", "bootstrap", "-c", str(ring.path / "n2/node.toml"))
         dynamo.connect(ring.url, wait=60).close()
         assert until(gone, 60)
         assert "LOST" in shown("repair", "--scrub")
@@ -99,7 +101,7 @@ def test_lost_keys_are_reported_until_a_backup_brings_them_back(
         if remedy == "import":
             run_text(capsys, "import", str(export))
         else:
-            run_text(capsys, "rollback", str(backup), "--yes")
+            run_text(capsys, "rollback", str(backup), "--yes", "--allow-other-ring")
         assert missing(ring) == 0
         assert not gone()
         run_text(capsys, "health", "--wait", "60s")

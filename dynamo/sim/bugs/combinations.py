@@ -15,6 +15,7 @@ from dynamo.sim.bugs.available import isolated
 from dynamo.sim.bugs.deletes import removed_node_believed
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.sites import CONTENDED_SITES, FIRST_SITE_REBUILT, READ_INVARIANTS, SITE_RETURNS
+from dynamo.sim.bugs.triggers import scenario_with
 from dynamo.sim.cluster.global_view import GlobalView
 
 bug = BugRegistry("swarm")
@@ -58,6 +59,12 @@ def removed_site_believed(patcher: Patcher) -> None:
 @bug("G9", *READ_INVARIANTS, trigger=FIRST_SITE_REBUILT)
 def first_site_founds_again(patcher: Patcher) -> None:
     """A first site that has lost all its disks creates an empty ring while it is cut off."""
+    empty_disk_creates_ring(patcher)
+
+
+@bug("G9", "G9", trigger=scenario_with(load_ms=100, unmounts=True))
+def empty_disk_creates_ring(patcher: Patcher) -> None:
+    """Initial members create an empty ring when their disks are not mounted."""
     start = GlobalView.node
 
     def start_with_permit(self: GlobalView, *args: Any) -> Node:

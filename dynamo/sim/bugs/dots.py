@@ -47,8 +47,8 @@ def actor_survives_its_disk(patcher: Patcher) -> None:
     """A wiped node reuses its old actors and counts from zero."""
     real_init, real_mint = Node.__init__, Replica.assign_dot
 
-    def init(self: Node, config: Any, me: Any, *rest: Any) -> None:
-        real_init(self, config, me, *rest)
+    def init(self: Node, config: Any, me: Any, *rest: Any, **options: Any) -> None:
+        real_init(self, config, me, *rest, **options)
         self.replica.identity._incarnation = me.name.encode().ljust(16, b".")
         self.replica.identity._prefixes.clear()
 

@@ -148,10 +148,11 @@ def numbers_begin_alike(patcher: Patcher) -> None:
         store: Any,
         rng: random.Random,
         *rest: Any,
+        **options: Any,
     ) -> None:
         rng.getrandbits = lambda k: 0  # type: ignore[method-assign]
         try:
-            real(self, config, me, founders, cluster, store, rng, *rest)
+            real(self, config, me, founders, cluster, store, rng, *rest, **options)
         finally:
             del rng.getrandbits
 

@@ -98,7 +98,7 @@ def test_lost_keys_without_another_replica_are_reported_until_accepted(config):
     (owner,) = manual_ring.owners(key)
     lost = [other for other in keys if manual_ring.partition(other) == manual_ring.partition(key)]
     manual_ring.stores[owner].corrupt_range(OBJECTS, *partition_bounds(manual_ring, key))
-    assert manual_ring.read(owner, key, ms=2) == []
+    assert manual_ring.get(owner, key=key, ms=2).code == m.DATA_LOST
     assert isinstance(manual_ring.put(owner, "new", key=key), m.PutOk)
     assert manual_ring.read(owner, key, ms=2) == ["new"]
     manual_ring.run(60)
