@@ -21,7 +21,7 @@ from dynamo.embedded.lifecycle import RingLifecycle
 from dynamo.osutil import fsync
 from dynamo.server.security.keyring import new_pair, read_key
 from dynamo.storage import offline
-from tests.embedded.test_host_changes import zip_and_unpack
+from tests.embedded.zipping import zip_and_unpack
 from tests.support.rings.urls import without_key
 
 pytestmark = pytest.mark.net

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +13,7 @@ import dynamo
 from dynamo.embedded import access_keys
 from dynamo.embedded.held_descriptor import HeldDescriptor
 from dynamo.net.key_files import SecretFileError, read_secret, write_secret
+from tests.embedded.zipping import zip_and_unpack
 from tests.support.plugins.engines import on_each_engine
 
 pytestmark = pytest.mark.thorough
@@ -52,15 +52,6 @@ def test_secret_that_was_exposed_in_another_way_is_still_refused(
     access_keys.restore_modes(tmp_path)
     with pytest.raises(SecretFileError, match="chmod 600"):
         read_secret(file, ())
-
-
-def zip_and_unpack(path: Path, copy: Path) -> None:
-    """Copy a directory without its modes and its empty directories."""
-    shutil.unpack_archive(shutil.make_archive(str(copy), "zip", path), copy)
-    for file in sorted(copy.rglob("*"), reverse=True):
-        file.chmod(0o755 if file.is_dir() else 0o644)
-        if file.is_dir() and not any(file.iterdir()):
-            file.rmdir()
 
 
 @pytest.mark.net
