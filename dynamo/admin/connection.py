@@ -30,6 +30,7 @@ from dynamo.client.errors import (
     WrongRing,
 )
 from dynamo.client.formatting import join_words, natural_order
+from dynamo.client.missing_key import KEY_HINT, KEY_REQUIRED
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
 
@@ -446,10 +447,7 @@ def _diagnosis(outcome: str, key_file: str) -> tuple[str, str]:
     from dynamo.admin.transport import UNKNOWN_KEY
 
     if not key_file:
-        return (
-            "the ring requires an access key, or this is not a node's client port",
-            "Set DYNAMO_KEY to your access key file",
-        )
+        return f"{KEY_REQUIRED}, or this is not a node's client port", KEY_HINT
     if outcome == UNKNOWN_KEY:
         return (
             f"the ring does not know the access key in {key_file}",

@@ -45,7 +45,7 @@ def ring():
 
 @pytest.fixture(autouse=True)
 def environment(ring, monkeypatch):
-    monkeypatch.setenv("DYNAMO_URL", f"{ring.url}/other")
+    monkeypatch.setenv("DYNAMO_URL", ring.url.replace("?", "/other?"))
     monkeypatch.delenv("REDISCLI_AUTH", raising=False)
 
 

@@ -188,7 +188,7 @@ def test_an_empty_argument_is_rejected_before_any_connection(ring, line):
 
 @pytest.fixture(scope="module")
 def one_node():
-    with dynamo.local(nodes=1, partitions=4) as local:
+    with dynamo.local(nodes=1, partitions=4, auth=False) as local:
         yield local
 
 

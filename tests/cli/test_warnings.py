@@ -124,7 +124,7 @@ def test_the_json_has_the_same_warnings_as_the_text(line):
 def test_the_removal_of_a_running_site_warns_in_its_result():
     with dynamo.local(sites={"eu": 1, "us": 1}, n=1, partitions=4) as ring:
         ring.partition(["n1"], ["n2"])
-        url = ring.url.partition("?")[0].split(",")[0]
+        url = ring.url_of("n1")
         line = f"cluster remove --site us --force --yes --json --url {url}"
         outcomes = []
 
@@ -149,7 +149,7 @@ def test_a_removal_needs_confirmation_if_the_node_goes_down_during_the_command(t
             return contact
 
         monkeypatch.setattr(cluster, "await_lockouts", cut_off_after_the_first_view)
-        url = ring.url.partition("?")[0].split(",")[0]
+        url = ring.url_of("n1")
         outcome = run(f"cluster remove {target} --force --json --url {url}")
     assert outcome.code == REFUSED
     assert '"code": "needs_confirmation"' in outcome.err

@@ -14,7 +14,7 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
-from dynamo.client.protocol.missing_key import KEY_REQUIRED
+from dynamo.client.missing_key import KEY_REQUIRED
 from dynamo.core.base import reports
 from dynamo.embedded import layout
 from dynamo.embedded.lifecycle import RingLifecycle
@@ -73,9 +73,10 @@ def test_a_connection_without_the_key_fails_before_its_timeout_and_names_the_fil
             with pytest.raises(dynamo.ConnectionFailed) as caught:
                 call()
             assert [KEY_REQUIRED in reason for reason in caught.value.seeds.values()] == [True]
+            assert "admin.key" in caught.value.hint
         for command in (["put", "k", "v"], ["status"], ["health", "--wait", "60s"]):
             assert main([*command, "--url", url, "--timeout", "60s"]) == exits.UNREACHABLE
-            assert KEY_REQUIRED in " ".join(capsys.readouterr().err.split())
+            assert "admin.key" in capsys.readouterr().err
         assert time.monotonic() - began < 60
         with dynamo.connect(f"{ring.url}?timeout=30s") as kv:
             assert "k" not in kv

@@ -103,7 +103,7 @@ def test_salvage_converts_the_only_replica(tmp_path, source):
 
 @pytest.mark.rocksdb
 def test_a_release_without_sqlite_refuses_its_directory(tmp_path):
-    with dynamo.local(1, tmp_path / "ring", engine="sqlite") as ring:
+    with dynamo.local(1, tmp_path / "ring", engine="sqlite", auth=False) as ring:
         fill(ring.url)
     config = tmp_path / "ring/n1/node.toml"
     old_config = config.with_name("old.toml")

@@ -495,7 +495,7 @@ CHECKS = (
     Check("names", "no two processes share a node name", duplicate_names),
     Check("requests", "all nodes accept client requests", requests, _STATUS),
     Check("changes", "no ring change is in progress", changes),
-    Check("doors", "no node allows unauthenticated remote access", authentication, _STATUS),
+    Check("doors", "all nodes require an access key", authentication, _STATUS),
     Check("versions", "all nodes run the same version", versions, _STATUS),
     Check("settings", "client-visible settings match on all nodes", settings, _STATUS),
     Check("config", "the configured replication factor is in effect", ignored_settings, _STATUS),

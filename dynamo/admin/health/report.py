@@ -10,7 +10,7 @@ from dynamo.admin.health.collect import collect_health
 from dynamo.admin.health.findings import CHANGING, HEALTHY, RECOVERING, CheckInput
 from dynamo.admin.health.verdict import Verdict, verdict
 from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
-from dynamo.client.protocol.missing_key import KEY_REQUIRED
+from dynamo.client.missing_key import KEY_REQUIRED
 
 POLL_S = 0.25
 

@@ -119,8 +119,8 @@ def _check(shell: Shell, settings: Settings) -> None:
     url = own_url if shell.url is None else shell.url
     if ring_directory(shell.url):  # one in DYNAMO_URL must not supply the access key
         shell.connection.url = url
-    if settings.key is not None and not shell.connection.options().key:
-        shell.connection.key = _admin_key(settings)
+    if settings.key is not None:  # the key may be in DYNAMO_URL, which `url` replaces
+        shell.connection.key = shell.connection.options().key or _admin_key(settings)
     shell.connection.url = url
     try:
         survey = _with_unsupported(survey_any_release(shell.connection))

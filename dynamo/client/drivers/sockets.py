@@ -60,9 +60,9 @@ from zmq import zmq_poll
 
 from dynamo.client.deadlines import now_ms
 from dynamo.client.errors import ConfigurationError, ConnectionFailed
+from dynamo.client.missing_key import KEY_REQUIRED
 from dynamo.client.origin import ForkCounter
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.missing_key import KEY_REQUIRED
 from dynamo.client.protocol.outcomes import NO_SOCKET
 from dynamo.core.base.frames import decode_frame, encode_frame
 from dynamo.core.base.messages import TO_CLIENT, Malformed, Message

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from dynamo.client.missing_key import KEY_REQUIRED
 from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.deadlines import Deadlines
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.first_calls import FirstCalls
-from dynamo.client.protocol.missing_key import KEY_REQUIRED
 from dynamo.client.protocol.op import DISCONNECTED, NodeState
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.outage import Outage
