@@ -124,8 +124,9 @@ class ExportFile:
         """Open a file that will replace the output: with its owner and mode, or else private."""
         check_links(draft)
         file = open(draft, mode, CHUNK_BYTES, opener=private_opener)  # noqa: SIM115
-        with suppress(OSError):  # an earlier run may have left the draft with another mode
-            os.fchmod(file.fileno(), PRIVATE)
+        if os.name == "posix":
+            with suppress(OSError):  # an earlier run may have left the draft with another mode
+                os.fchmod(file.fileno(), PRIVATE)
         with suppress(OSError):  # `open` has checked that those of an existing output can be kept
             inherit_access(file.fileno(), self.path)
         return file

@@ -71,10 +71,10 @@ def overwrite(file: Path) -> None:
 
 
 def as_of_an_earlier_release() -> None:
-    file = Path("saved/n1/backup.json")
     fields = ("node", "cluster", "wall_ms", "bytes", "keys", "ring_version", "took_ms")
-    note = json.loads(file.read_text())
-    file.write_text(json.dumps({name: note[name] for name in fields}))
+    for file in Path("saved").glob("*/backup.json"):
+        note = json.loads(file.read_text())
+        file.write_text(json.dumps({name: note[name] for name in fields}))
 
 
 @pytest.mark.parametrize("has_checksums", [True, False])

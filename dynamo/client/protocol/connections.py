@@ -120,7 +120,7 @@ class ConnectionEvents:
         self._outage.end()
         took_ms = now_ms - node.refused_ms if node.refused_ms >= 0 else 0
         # A node of another ring may have taken over the address.
-        if not node.connected(must_respond=node.reached and self._discovery.has_founders_id):
+        if not node.connected(must_respond=node.reached and self._discovery.has_ring_id):
             self._discovery.probe(now_ms, node)
         for op in list(node.blocked_ops):
             self._router.route(now_ms, op)

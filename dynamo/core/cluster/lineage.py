@@ -5,8 +5,8 @@ name can also pass from a departed member to a new one. A frame between nodes th
 an ORIGIN message:
 
     ring        the disk ids of the founders, or one number for a ring created from [[members]];
-                None until the sender has heard from a ring. It is empty for a restored copy, and
-                if initial members had no permit, as in memory or up to release 0.10.0
+                None until the sender has heard from a ring. It is empty if the initial members had
+                no permit, as in memory or up to release 0.10.0
     generation  how often the sender's name had been reused when its disk became a member; FRESH if
                 the disk has never been one
     sites       whether the ring uses sites, which a node must know before it counts any replicas
@@ -38,7 +38,7 @@ from dynamo.core.base.spaces import RING
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import CONFIRMED_KEY, ClusterState
 from dynamo.core.cluster.gossip import Gossip
-from dynamo.core.cluster.ring import same_ring
+from dynamo.core.cluster.ring import Member, same_ring
 
 KEY = b"origin"  # in RING
 FRESH = -1
@@ -71,6 +71,14 @@ def derive_ring_id(permit: int, names: Iterable[str]) -> tuple[int]:
     """Return the id of the ring that these initial members create. `permit` is like a disk id."""
     digest = blake2b(_encode(sorted(names)), digest_size=8).digest()
     return (permit ^ int.from_bytes(digest) % (1 << DISK_RANDOM_BITS),)
+
+
+def origin_of_copy(members: Iterable[Member]) -> m.Origin:
+    """Return the origin of the disks that are restored into a separate ring with these members.
+
+    Each node computes it alone. Two rings cannot both have these addresses and reach each other.
+    """
+    return m.Origin(derive_ring_id(0, [repr(member[:4]) for member in members]), 0)
 
 
 def stored_origin(store: Store) -> m.Origin:

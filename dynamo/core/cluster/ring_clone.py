@@ -3,7 +3,7 @@
 Everything that determines data placement is kept: ownership records, goals, tombstone collection
 marks, ballots, bucket properties, sites and their replication factors. Members and addresses come
 from the new configuration files, as at bootstrap. Boot records, access keys and planned changes
-belong to the original ring and are dropped.
+belong to the original ring and are dropped. The copy gets its own ring id.
 
 Ownership is recorded by node name, so the copy must have exactly the same node names.
 """
@@ -58,7 +58,8 @@ def detach(
     changes: dict[bytes, bytes | None] = {
         key: None for key in rows if key[1:2] == b"/" and chr(key[0]) in DROPPED
     }
-    dropped = lineage.KEY, fixed_settings.KEY, fixed_settings.FIRST_SITE_KEY
+    changes[lineage.KEY] = _encode(lineage.origin_of_copy(members))
+    dropped = fixed_settings.KEY, fixed_settings.FIRST_SITE_KEY
     changes |= {key: None for key in dropped if key in rows}
     sites: dict[str, str] = {}
     if SITES_IN_USE in rows:

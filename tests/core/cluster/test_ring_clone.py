@@ -8,7 +8,7 @@ import pytest
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import RING
-from dynamo.core.cluster import ring_clone
+from dynamo.core.cluster import lineage, ring_clone
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import (
     IN,
@@ -99,6 +99,16 @@ def test_clone_keeps_ownership_and_properties_and_drops_old_node_state(
 
     alone = cluster(MemoryStore(), NEW, "z")  # a node with the same configuration and an empty disk
     assert known.merge_all((key, alone.item(key)) for key in ("w/n1", "w/n2", "n/n2")) == (0, 0)
+
+
+def test_nodes_of_one_clone_share_an_id_that_a_clone_elsewhere_lacks(store: MemoryStore) -> None:
+    rows = dict(store.scan(RING))
+    elsewhere = [member._replace(host="10.9.9.9") for member in NEW]
+    first, second, other = (
+        ring_clone.detach(rows, name, members, PARTITIONS, 3).get(lineage.KEY)
+        for name, members in (("n1", NEW), ("n2", NEW[::-1]), ("n1", elsewhere))
+    )
+    assert first == second != other
 
 
 def test_clone_with_a_different_member_list_is_rejected(store: MemoryStore) -> None:
