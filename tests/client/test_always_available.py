@@ -134,7 +134,7 @@ def test_a_replica_that_lost_its_disk_does_not_report_keys_as_missing(three):
         ring.wipe("n3")
         ring.partition({"n3"})
         ring.start("n3")
-        with pytest.raises(dynamo.QuorumUnavailable):
+        with pytest.raises(dynamo.ConnectionFailed, match="not mounted"):
             ring.client(via="n3", always_available=True).get("cart")
 
 

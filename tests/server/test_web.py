@@ -35,6 +35,7 @@ from dynamo.server.monitoring import http_process, web
 from dynamo.server.monitoring.http_process import HttpProcess
 from dynamo.server.monitoring.timing import SAMPLE_MASK, TRACKED_MAX, RequestStats
 from dynamo.server.network.sockets import StartError
+from dynamo.server.startup import permit
 from tests.support.fakes.stub_node import StubNode, write_settings
 from tests.support.waiting import is_running
 
@@ -57,6 +58,8 @@ class SingleNode:
         self.sections["members"] = {"n1": addresses}
         self.directory = tmp_path / "n1"
         self.process = NodeProcess("n1", self.directory, Address(HOST, client), Address(HOST, peer))
+        self.directory.mkdir()
+        permit.issue([self.directory / "node.toml"])
         self.start()
 
     def start(self) -> None:

@@ -36,10 +36,10 @@ def put(world: PodScheduler, pod: str, key: str, w: int = 0) -> bool:
 
 
 def has(world: PodScheduler, pod: str, key: str) -> bool:
-    """Whether a key has a value. One that every replica has lost does not."""
-    response = world.request(pod, m.Get(1, 3_000, full_key(b"b", key.encode()), 0, 0, 3, 0, 0))
-    if isinstance(response, m.Failed) and response.code == m.DATA_LOST:
-        return False
+    request = m.Get(
+        1, 3_000, full_key(b"b", key.encode()), r=3, flags=m.ALLOW_LOST, ver=0, phase=0, pr=0
+    )
+    response = world.request(pod, request)
     assert isinstance(response, m.GetOk), response
     return bool(response.values)
 

@@ -556,9 +556,11 @@ def test_strict_read_of_a_superseded_winner_is_reported():
     assert [violation.number for violation in oracle.violations] == ["I4"]
 
 
-def test_last_write_wins_is_not_checked_while_a_node_lacks_the_bucket_properties() -> None:
+def test_only_a_recreated_ring_may_lack_the_bucket_properties() -> None:
     world = Bench().world
     checker = lww.lww_checker(world)
+    assert not checker.excuses(world.now_ms)
+    world.census.is_recreatable = True
     assert checker.excuses(world.now_ms)  # the properties are not set yet
     lww.install_lww(world)
     world.run_until(world.now_ms + 1)

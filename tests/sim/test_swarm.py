@@ -13,7 +13,7 @@ from dynamo.sim.campaigns.totals import RARE_STATES_FROM, CampaignTotals
 from dynamo.sim.failures import force
 from dynamo.sim.failures.faults import BATCH_FAULTS, KINDS, ON_REQUEST
 from dynamo.sim.runs import regressions
-from dynamo.sim.runs.features import FEATURES, exercised, legal_pairs
+from dynamo.sim.runs.features import FEATURES, ILLEGAL, exercised, legal_pairs
 from dynamo.sim.runs.presets import Preset
 from dynamo.sim.runs.profiles import PROFILES
 from dynamo.sim.runs.swarm import choose
@@ -45,8 +45,8 @@ def test_large_campaign_fails_if_no_single_seed_exercises_a_pair() -> None:
     totals = CampaignTotals(require_pairs=True)
     for seed in range(RARE_STATES_FROM):
         assert totals.clean
-        illegal = ("interval durability", "background syncs")[seed // 2 % 2]
-        without = (("sites", "hot keys")[seed % 2], illegal)
+        illegal = [pair[seed >> at & 1] for at, pair in enumerate(ILLEGAL, 1)]
+        without = (("sites", "hot keys")[seed % 2], *illegal)
         totals.add(Outcome(seed, features=[name for name in FEATURES if name not in without]))
     assert totals.plain()["pairs_missed"] == ["sites + hot keys"]
     assert not totals.clean

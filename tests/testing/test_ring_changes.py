@@ -78,11 +78,12 @@ def test_a_wiped_founder_refills_before_it_serves_after_replicas_were_added():
 
 @pytest.mark.parametrize("seed", range(3))
 def test_founders_that_were_wiped_together_sync_again_when_they_reach_the_ring(seed):
-    """Until then they cannot tell this from a first start, and sync under the initial table."""
+    """In memory, they cannot tell this from a first start, and sync under the initial table."""
     with Ring(nodes=3, n=2, partitions=4, seed=seed) as ring, ring.client() as kv:
         ring.set_replicas(3)
         kv.put_many(DATA, w=3).check()
         world, founders = ring.world, ("n1", "n2")
+        world.census.is_recreatable = True
         ring.kill("n3")
         for name in founders:
             ring.wipe(name)

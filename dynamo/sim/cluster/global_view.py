@@ -117,8 +117,7 @@ class GlobalView:
         if me is None:
             me = next(member for member in self.members if member.name == name)
         is_initial = any(me.name == founder.name for founder in self.founders)
-        has_permit = name in self.permits and not self.is_recreatable
-        creates = has_permit or (is_initial and self.is_recreatable)
+        creates = is_initial if self.is_recreatable else name in self.permits
         keys = initial_keys([founder.name for founder in self.founders])
         node = Node(
             self._config,
@@ -130,7 +129,7 @@ class GlobalView:
             clock_ms,
             () if creates else [at[1:] for at in self.seeds],
             keys if creates else None,
-            ring=RING_ID if has_permit else None,
+            ring=RING_ID,  # frames do not pass through `Lineage`, from which a joiner learns it
         )
         self.permits.discard(name)
         return node

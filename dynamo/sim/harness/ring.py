@@ -158,6 +158,13 @@ class Ring(ImpairableCluster, Clock):
                 raise progress.error(passed)
             self.advance(0.02)
 
+    def accept_loss(self) -> None:
+        """Wait for the ring to converge, and then accept its losses, as `LocalRing` does."""
+        self.wait_converged()
+        body = {"do": "accept", "arcs": [*range(self.world.table.partitions)]}
+        for name in self._responsive():
+            self.world.command(name, "repair", body)
+
     def status(self) -> dict[str, Any]:
         """Return the state of the nodes and sites, with the fields of `LocalRing.status`."""
         self._check_open()

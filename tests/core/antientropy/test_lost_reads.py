@@ -54,13 +54,6 @@ def fill(ring: Ring) -> dict[str, dict[bytes, bytes]]:
     return older
 
 
-def accept(ring: Ring) -> None:
-    for host in ring.world.hosts.values():
-        host.node.components.loss_outcomes.accept(range(ring.world.config.partitions))
-    ring.client().put("next step", 1, w="all")
-    ring.advance(2)
-
-
 @pytest.fixture(params=[(1, 1), (3, 1), (4, 3)], ids=["one node", "n=1", "all replicas"])
 def ring(request) -> Iterator[Ring]:
     nodes, n = request.param
@@ -89,6 +82,7 @@ CALLS = {
 }
 
 
+@pytest.mark.quick
 def test_every_call_that_needs_a_lost_key_raises_and_changes_nothing(ring):
     before = rows(ring)
     for options in {}, {"always_available": True}:
@@ -128,7 +122,7 @@ def test_keys_written_since_the_loss_work_also_after_a_restart(ring):
 def test_acceptance_survives_a_restart_and_does_not_cover_a_second_loss(ring):
     ring.client()["role"] = "editor"
     older = rows(ring)
-    accept(ring)
+    ring.accept_loss()
     for name in ring.world.hosts:
         ring.kill(name)
         ring.start(name)
