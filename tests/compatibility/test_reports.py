@@ -73,7 +73,8 @@ def test_replies_match_their_declared_types(
         )
         for query, kind in QUERIES.items():
             reply = shell.connection.query(query)[at.name]
-            reply.pop("release_needed", None)  # only 0.10.0 sends it, and nothing reads it
+            for field in ("release_needed", "edited_members", "site_seeds_needed", "sole_founder"):
+                reply.pop(field, None)  # only 0.10.0 sends it, and nothing reads it
             check(reply, kind)
         for query, kind in (
             (reports.USAGE, reports.UsagePage),

@@ -223,7 +223,7 @@ def _keys_of(scan: Any) -> Any:
 
 def connect(load: Load) -> Any:
     how = dynamo.connect if load.kind == "threads" else dynamo.connect_async
-    return how(load.url, timeout=TIMEOUT_S, codec="utf8", key="")
+    return how(load.url, timeout=TIMEOUT_S, codec="utf8")
 
 
 async def close(kv: Any) -> None:

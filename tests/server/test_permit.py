@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import ConfigError, load
 from dynamo.server.parts import make_node
 from dynamo.server.startup import permit
+from dynamo.server.startup.bootstrap_request import BootstrapRequests
 from dynamo.server.startup.seeds_files import read_seeds
 from dynamo.storage import MemoryStore
 
@@ -84,6 +86,20 @@ def test_a_ring_in_memory_forms_at_every_start(tmp_path, has_permits):
     assert second.cluster.confirmed
     assert first.lineage.origin.ring == second.lineage.origin.ring
     assert bool(second.lineage.origin.ring) == has_permits
+
+
+@pytest.mark.parametrize(("durability", "creates"), [("memory", True), ("fsync", False)])
+def test_only_founders_in_memory_need_no_request(tmp_path, durability, creates):
+    file = write_ring(tmp_path, 1, has_permits=False)[0]
+    load(file, {})  # creates the secret
+    file.write_text(file.read_text().partition("[[members]]")[0] + 'seeds = ["127.0.0.1:7101"]\n')
+    settings = load(file, {"DYNAMO_NODE_DURABILITY": durability, "DYNAMO_CLUSTER_FOUNDERS": "n1"})
+    node = make_node(settings, file, MemoryStore())
+    requests, began_ms = BootstrapRequests(settings, file, node), monotonic_ms()
+    for second in range(10):
+        node.step(began_ms + 1_000 * second, [], 1_800_000_000_000)
+        requests.poll()
+    assert node.cluster.confirmed == creates
 
 
 @pytest.mark.parametrize("form", ["\ufeff{}", "{}\r\n", " {} \n\n"])

@@ -50,7 +50,8 @@ def bootstrap(shell: Shell, config: Path) -> int:
         refusal.unlink(missing_ok=True)
         raise Refused(
             f"{name} already belongs to a ring, so none was created",
-            hint="To discard that ring, see `dynamo docs disaster-recovery#reset-a-ring`",
+            hint="To discard that ring and its data, stop all its nodes, move their data "
+            "directories away, start them, and repeat this command",
             code="already_exists",
         )
     text = f"{name} has created the ring. Next: {suggest.command('health', wait='2m')}"
