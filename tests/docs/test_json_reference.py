@@ -306,7 +306,8 @@ def test_real_output_matches_the_reference(
         Path("tokens").touch(0o600)
         Path("tokens").write_text(f"{'t' * 32} ring/admin.key")
         gateway = "gateway --port 0 --redis-port 0 --tokens tokens --metrics 127.0.0.1:0"
-        for process in session.start("console", gateway, "watch -g g --mark-initial"):
+        servers = "console", gateway, "gateway --port 0", "watch -g g --mark-initial"
+        for process in session.start(*servers):
             process.terminate()
         use_keys(run)
         monitor(run)

@@ -58,10 +58,15 @@ class ConditionalCalls(StrictReadCalls):
     on_listed: Callable[[Op], None]
 
     def scan_full_keys(
-        self, match: bytes, after: Position | str | None, r: Level | None, partial: bool
+        self,
+        match: bytes,
+        after: Position | str | None,
+        r: Level | None,
+        partial: bool,
+        flags: int = 0,
     ) -> ScanWalk:
         def get(full: bytes, count: int | None) -> Op:
-            return self.get_op(full, self.deadline_ms())
+            return self.get_op(full, self.deadline_ms(), flags=flags)
 
         options = Options(tries=self.options.tries, via=self.options.via)
         pacing = Pacing(options, self.clock, self.driver.engine)
