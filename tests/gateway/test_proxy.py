@@ -28,7 +28,7 @@ def test_health_checks_accept_any_host_and_only_reads(url, path):
 
 @pytest.mark.heavy
 def test_a_gateway_is_ready_while_it_can_reach_a_quorum():
-    with dynamo.local(nodes=3, partitions=4, durability="memory") as ring:
+    with dynamo.local(nodes=3, partitions=4, durability="memory", auth=False) as ring:
         via = ring.url_of("n1").removeprefix("dynamo://").partition("?")[0]
         with (
             running(gateway_for(ring.url)) as usual,
