@@ -1,7 +1,8 @@
 """Checks that connected nodes have the same ring time, also while other members are down (L3).
 
 A group is a set of nodes that reach each other and no other node, and know the same members. It is
-checked once it has been unchanged for a few probes, without a restart, a pause or a clock jump.
+checked once it has been unchanged for a few probes, without a restart, a pause or a clock jump. After
+a suspension, nodes use no clock readings until they can tell the age of a frame again.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from typing import NamedTuple
 
 from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.node import Node
+from dynamo.sim.checkers.availability import CLOCK_RECOVERY_MS
 from dynamo.sim.checkers.checker import Checker
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
@@ -71,7 +73,7 @@ class RingTimeChecker(Checker):
     def _has_settled(self, view: _NodeView) -> bool:
         world = self.world
         since_ms = world.now_ms - SETTLE_PROBES * world.config.probe_ms - 2 * world.trip_ms
-        return all(
+        return since_ms >= world.thawed_ms + CLOCK_RECOVERY_MS and all(
             (other := self._views.get(name)) is not None
             and (other.group, other.members) == (view.group, view.members)
             and self._changed_ms[name] <= since_ms
