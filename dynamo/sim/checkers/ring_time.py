@@ -1,8 +1,8 @@
 """Checks that connected nodes have the same ring time, also while other members are down (L3).
 
 A group is a set of nodes that reach each other and no other node, and know the same members. It is
-checked once it has been unchanged for a few probes, without a restart, a pause or a clock jump. After
-a suspension, nodes use no clock readings until they can tell the age of a frame again.
+checked once it has been unchanged for a few probes, without a restart, a pause or a clock jump.
+After a suspension, nodes use no clock readings until they can tell the age of a frame again.
 """
 
 from __future__ import annotations
