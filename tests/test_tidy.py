@@ -104,6 +104,7 @@ FOUNDATIONS = {
     "dynamo.core.version",
     "dynamo.client.traces",
     *(f"dynamo.client.{name}" for name in ("deadlines", "errors", "merge", "options", "origin")),
+    "dynamo.client.missing_key",
     *("dynamo.client.formatting", "dynamo.client.parsing", "dynamo.client.unknown_fields"),
 }
 
