@@ -11,6 +11,7 @@ The oracle also sees every read and write, so lost and resurrected values break 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, cast
 
 from dynamo.client.calls import clearing, conditional, operations
@@ -20,7 +21,7 @@ from dynamo.client.calls.pacing import Pacing
 from dynamo.client.calls.scan import Position, ScannedKey, ScanWalk
 from dynamo.client.causality.context import AUTO
 from dynamo.client.causality.context_cache import logical_time
-from dynamo.client.errors import DynamoError, PreconditionFailed
+from dynamo.client.errors import ConflictError, DynamoError, PreconditionFailed
 from dynamo.client.options import Level, Options
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
@@ -198,7 +199,8 @@ def _touch_and_delete(client: SimClient, key: bytes) -> Steps[None]:
         first, *_, last = call.reads[key]
         touch, has_siblings = call.writes[-1], bool(call.ops[-1].response.values)
         call.verb = "delete"
-        yield from call.run(operations.delete(call.calls, key, AUTO, WriteArgs()))
+        with suppress(ConflictError):  # it has left a value, which may be the touched one
+            yield from call.run(operations.delete(call.calls, key, AUTO, WriteArgs()))
     except DynamoError:
         return
     is_seen = first.payloads == last.payloads and covers(peek(last.context), peek(first.context))

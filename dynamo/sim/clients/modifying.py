@@ -37,7 +37,8 @@ class ModifyCall(ObservedCall):
     def begin_write(self, op: Op) -> Write:
         write = super().begin_write(op)
         self._client.world.mark("set modified")
-        if self._has_changed:
+        # `may_force` also calls the function, before the rewrite that merges the siblings.
+        if self._has_changed and not op.params.stamp_ms:
             write.change = self._first_attempt = self._first_attempt or write.uid
             self._has_changed = False
         return write
