@@ -167,6 +167,15 @@ class LossRecovery:
             is_whole = is_whole and not self._has_old_values()
         self._send(survey, {"do": "restored", "from_backup": from_backup, "whole": is_whole})
 
+    def warning(self) -> str:
+        """Return what to do about a loss that remains after `finish`, or "" if none does."""
+        if self._survey is None or not permanent_losses(survey_live_nodes(self._connection)):
+            return ""
+        return (
+            "the ring still reports lost keys, so reads of other keys in their ranges fail. If you "
+            f"have no further copy, run `{suggest.command('repair accept')}`"
+        )
+
     def _has_old_values(self) -> bool:
         """Whether a value from before a loss is left. It may have been replaced or deleted."""
         raw = Raw(self._connection.client(timeout=READY_S))

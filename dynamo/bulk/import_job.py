@@ -149,6 +149,8 @@ class ImportJob:
             self._store_items(connection, importer, items)
             is_backup = bool(importer.same_cluster or importer.outcomes[PRESENT]) and not is_copy
             recovery.finish(is_backup, not self._markers.gap and not any(self._markers.prefixes))
+            if warning := recovery.warning():
+                self.warnings.add("a loss remains", 1, 1, warning)
         except KeyboardInterrupt:
             interrupted = True
         except (ImportStalled, DataFileError, OSError) as error:

@@ -40,6 +40,10 @@ def ring(tmp_path: Path) -> Iterator[dynamo.LocalRing]:
         yield ring
 
 
+def advises_accepting(result: subprocess.CompletedProcess[str]) -> bool:
+    return "dynamo repair accept" in " ".join((result.stdout + result.stderr).split())
+
+
 def assert_lost(kv: dynamo.Client, *keys: str) -> None:
     for key in keys:
         with pytest.raises(dynamo.DataLost, match="accept_loss"):
@@ -82,7 +86,8 @@ def test_a_later_backup_is_valid_but_no_complete_source(ring, tmp_path):
 
 def test_import_restores_its_keys_and_leaves_a_deleted_one_unreadable(ring, tmp_path):
     for _ in range(2):
-        assert run(ring, "import", tmp_path / "saved.jsonl").returncode == 0
+        imported = run(ring, "import", tmp_path / "saved.jsonl")
+        assert (imported.returncode, advises_accepting(imported)) == (0, True)
         with ring.client() as kv:
             assert {key: kv[key] for key in LATEST} == LATEST
             assert_lost(kv, "session")
@@ -91,7 +96,10 @@ def test_import_restores_its_keys_and_leaves_a_deleted_one_unreadable(ring, tmp_
 
 
 def test_rollback_of_everything_ends_the_loss(ring, tmp_path):
-    assert run(ring, "rollback", tmp_path / "saved.jsonl", "--delete-new", "--yes").returncode == 0
+    partial = run(ring, "rollback", tmp_path / "saved.jsonl", "--key", "role", "--yes")
+    assert (partial.returncode, advises_accepting(partial)) == (0, True)
+    whole = run(ring, "rollback", tmp_path / "saved.jsonl", "--delete-new", "--yes")
+    assert (whole.returncode, advises_accepting(whole)) == (0, False)
     with ring.client() as kv:
         assert {entry.key: entry.value for entry in kv.scan()} == LATEST
         assert kv.get("unknown") is None

@@ -122,6 +122,8 @@ def rollback(
             is_selected = shell.group is not None or prefix is not None or bool(keys)
             is_limited = saved.gaps or saved.warnings or saved.skipped_buckets
             recovery.finish(True, is_whole=not (is_selected or is_limited))
+            if warning := recovery.warning():
+                shell.warn(f"{warning}.", at_end=True)
         head = {"bucket": name, "dry_run": dry_run, "plan": plan, "source_gaps": saved.gaps}
         head["skipped_buckets"] = [*map(key_json, saved.skipped_buckets)]
         head["all_replicas"] = job.compared_all_replicas
