@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import signal
 import threading
 from contextlib import contextmanager
@@ -145,7 +146,7 @@ def test_a_lagging_node_a_cut_link_a_killed_node_and_a_lost_ring_are_named(page,
 
     ring.kill("n5")
     expect(findings).to_contain_text("n5 is down")
-    command = f"dynamo cluster remove n5 --url {ring.url}"
+    command = f"dynamo cluster remove n5 --url {shlex.quote(ring.url)}"
     expect(findings.get_by_text(command, exact=True)).to_have_count(1)
     url = findings.get_by_title(ring.url).last
     assert url.evaluate("url => url.clientWidth < url.scrollWidth / 2")

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo.client.protocol.params import GetParams
+from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.safety.rollback import BEAT_ROUNDS
+from dynamo.sim.hardware.network import across
 from tests.support.rings.simulated.faults import FaultSimulatedRing
 
 pytestmark = pytest.mark.thorough
@@ -40,6 +43,26 @@ def test_unreadable_rows_are_reported_only_if_no_replica_has_them(wiped, is_wipe
     assert len(list(cluster.disk("n2").scan(OBJECTS))) == len(KEYS) - lost
     assert bool(world.hosts["n1"].node.latest_loss_ms) == bool(lost)
     assert world.unsettled() == ("", "")
+
+
+@pytest.mark.parametrize("first", ["n1", "n2", "n3"])
+def test_one_disk_that_is_lost_before_the_first_sync_is_no_loss(first) -> None:
+    """The ring has started with two nodes, so no partition has synced."""
+    cluster = FaultSimulatedRing(stopped=["n3"])
+    world = cluster.world
+    cluster.run(3_000)
+    assert all(cluster.put(key=key).response for key in KEYS)
+    world.wipe("n2")
+    world.kill("n1")
+    for name in world.hosts:
+        world.start(name)
+    world.network.cut(across([[x] for x in world.hosts if x != first]), False)
+    cluster.run(4_000)  # only `first` reaches both others, so it syncs first
+    world.heal()
+    cluster.run(4_000)
+    assert not any(host.node.replica.losses for host in world.hosts.values())
+    reads = [cluster.ask(m.Get, GetParams(m.ALL, 0, 0), "n1", key) for key in KEYS]
+    assert all(read.response.values for read in reads)
 
 
 def test_wiped_nodes_that_start_first_are_accepted_by_the_one_that_kept_its_disk() -> None:

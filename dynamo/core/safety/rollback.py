@@ -159,11 +159,8 @@ class RollbackDetector:
             return
         if trust.phase is Phase.CLAIMING:
             self._begin_check(now_ms)
-        held, overtaken = self._cluster.boots[self._cluster.name], self._cluster.overtaken_boot
-        if held is not self._item:
-            self._on_other_boot(held, now_ms)
-        elif overtaken.number >= self.boot >> IDENT_BITS and overtaken.ident != self._ident:
-            self._on_other_boot(overtaken, now_ms)
+        if (other := self._unhandled_boot()) is not None:
+            self._on_other_boot(other, now_ms)
         if self._maybe_moved:
             self._resync_moved_partitions(now_ms)
         if not trust.is_asking and self._item.number < GROWN << EPOCH_BITS and self._is_outgrown():
@@ -186,6 +183,14 @@ class RollbackDetector:
         self._report_if_empty()
         if trust.confirmed and self._cluster.confirmed:
             self._duplicates.admit(self._item.number, trust.is_asking, self.had_other_boot(now_ms))
+
+    def _unhandled_boot(self) -> Boot | None:
+        """Return a record of another run under this name whose number is not below this run's."""
+        held, overtaken = self._cluster.boots[self._cluster.name], self._cluster.overtaken_boot
+        if held is not self._item:
+            return held
+        is_other = overtaken.number >= self.boot >> IDENT_BITS and overtaken.ident != self._ident
+        return overtaken if is_other else None
 
     def _supersede(self, claim: m.Claim, now_ms: int) -> None:
         """Supersede a duplicate process that has yielded but that the ring may still prefer."""
@@ -278,6 +283,17 @@ class RollbackDetector:
         """Whether this node replaced a disk in a grown ring, and may yet learn of its moves."""
         is_grown = self._item.number >= GROWN << EPOCH_BITS
         return bool(self._maybe_moved) and is_grown and self._replica.identity.began_empty
+
+    @property
+    def has_first_disk(self) -> bool:
+        """Whether this node has the ring's state, which shows no earlier disk under its name."""
+        return (
+            self._cluster.confirmed
+            and self._unhandled_boot() is None
+            and self.lost_boot is None
+            and self._empty_since_ms < 0
+            and not self._replica.identity.began_empty
+        )
 
     def had_other_boot(self, now_ms: int) -> bool:
         """Return whether this run has found that its disk was replaced or rolled back."""

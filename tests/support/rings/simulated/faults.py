@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Collection
 from typing import Any
 
 from dynamo.client.protocol.op import Op
@@ -32,6 +33,7 @@ class FaultSimulatedRing:
         nodes: int = 3,
         conditions: NetworkConditions | None = None,
         config: Config = CONFIG,
+        stopped: Collection[str] = (),
         **how: Any,
     ) -> None:
         names = [f"n{i + 1}" for i in range(nodes)]
@@ -40,7 +42,8 @@ class FaultSimulatedRing:
         self.world.judges = []  # this client does not report its writes to the oracle
         self.client = Caller("c0", self.world, random.Random(2))
         for name in names:
-            self.world.start(name)
+            if name not in stopped:
+                self.world.start(name)
         self.run(300)
 
     def run(self, ms: int) -> None:
