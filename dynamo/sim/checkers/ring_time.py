@@ -24,7 +24,7 @@ class _NodeView(NamedTuple):
 
     group: frozenset[str]
     members: frozenset[str]
-    clocks: tuple[int, int, int]  # the boot, and the offsets of the monotonic and the wall clock
+    clocks: tuple[int, int, int]  # the boot, the monotonic clock's offset, and wall clock jumps
 
 
 class RingTimeChecker(Checker):
@@ -65,7 +65,7 @@ class RingTimeChecker(Checker):
                 return None
         if any(name in detector.clocks and name not in peers for name in detector.outsiders):
             return None  # it has yet to drop the clock of a former member
-        clocks = node.boot, host.clock_ms, host.wall_ms
+        clocks = node.boot, host.clock_ms, host.wall_jumps
         return _NodeView(
             frozenset([host.name, *peers]), frozenset(node.cluster.member_names), clocks
         )

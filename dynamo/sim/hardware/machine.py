@@ -401,6 +401,7 @@ class Host:
         "release",
         "seen_hash",
         "timer_ms",
+        "wall_jumps",
         "wall_ms",
         "where",
     )
@@ -412,6 +413,7 @@ class Host:
         self.node: Node | None = None
         self.clock_ms = clock_ms
         self.wall_ms = wall_ms
+        self.wall_jumps = 0
         # Of all values that `set_wall` has replaced.
         self.lowest_wall_ms = self.highest_wall_ms = wall_ms
         # How fast its monotonic clock runs, in parts per million above true.
@@ -476,6 +478,7 @@ class Host:
         self.lowest_wall_ms = min(self.lowest_wall_ms, self.wall_ms)
         self.highest_wall_ms = max(self.highest_wall_ms, self.wall_ms)
         self.wall_ms = wall_ms
+        self.wall_jumps += 1
 
     def limit(self, message_us: int | None = None, sync_ms: int | None = None) -> None:
         """Set how long a message and a write take. None leaves a value as it is."""
