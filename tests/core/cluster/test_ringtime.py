@@ -112,6 +112,18 @@ def test_delayed_response_to_an_earlier_probe_is_not_a_clock_sample():
     assert "n2" not in node.clocks
 
 
+def test_response_that_arrives_out_of_order_does_not_replace_a_newer_clock_sample():
+    node = fast_detector("n1", ["n2"])
+    node.ring_time(0, NOW_MS)
+    node.run(0)
+    now_ms = CONFIG.probe_ms
+    node.ring_time(now_ms, NOW_MS + now_ms)
+    node.run(now_ms)
+    node.on_pong("n2", m.Pong(2, NOW_MS + now_ms), now_ms)
+    node.on_pong("n2", m.Pong(1, NOW_MS - HOUR_MS), 0)  # before its clock was corrected
+    assert node.clocks.ahead_ms(now_ms, NOW_MS + now_ms) == 0
+
+
 def test_node_an_hour_ahead_neither_expires_values_early_nor_wins_writes():
     with Ring(nodes=3, seed=1) as ring:
         for name, ahead_ms in (("n1", 0), ("n2", HOUR_MS), ("n3", 0)):
