@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import re
 import shutil
@@ -41,7 +42,14 @@ def restore_and_read(
         ring.start(names)
         if not ring.settle(SETTLE_MS):
             raise Violation(USABLE, f"the ring does not converge: {ring.command('health')}")
+        if any(map(_records_a_loss, parts.values())):
+            ring.command("repair", "accept")  # until then, reads of the lost ranges fail
+            ring.settle()
         return ring.read(keys), ring.wall_ms
+
+
+def _records_a_loss(part: Path) -> bool:
+    return json.loads((part / "backup.json").read_text())["lost_ms"] > 0
 
 
 def _restore(ring: BackupSimulatedRing, part: Path, *options: str) -> Result:
