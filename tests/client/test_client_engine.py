@@ -509,6 +509,24 @@ def test_request_waits_for_the_first_connection_to_its_node() -> None:
     assert [address for address, _ in harness.sent()] == [A1]
 
 
+@pytest.mark.parametrize(
+    ("flags", "was_connected", "routing"),
+    [(m.IF_SAME, False, m.SUBSTITUTE), (m.IF_SAME, True, 0), (0, False, 0)],
+)
+def test_conditional_put_is_forwarded_to_a_primary_that_is_slow_to_connect(
+    flags: int, was_connected: bool, routing: int
+) -> None:
+    harness = EngineHarness()
+    harness.refusing = [A1]
+    harness.session.ring.by_name["n1"].reached = was_connected
+    op = Op(m.Put, KEY, harness.now + 900, PutParams(flags=flags, payload=b"v"))
+    harness.session.submit(harness.now, op)
+    while not (sent := [(to, x) for to, x in harness.sent() if type(x) is m.Put]):
+        assert not op.done
+        harness.wait(10)
+    assert [(to, put.routing) for to, put in sent] == [(A2, routing)]
+
+
 def test_connection_failed_lists_every_seed_and_its_cause() -> None:
     harness = EngineHarness(seeds=(A1, A2), ring=False)
     harness.refusing = [A1, A2]

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import NodeState, Op
+from dynamo.core.base import messages as m
 
 
 class NodeSelector:
@@ -35,6 +36,9 @@ class NodeSelector:
                 if not op.asked or node not in op.asked:
                     if node is nodes[0] and not op.sent:
                         op.routing = ring.routing[op.partition]
+                    elif not (nodes[0].reached or op.sent) and _is_conditional(op):
+                        # Under load, a first handshake is slow even if the primary is healthy.
+                        op.routing = m.SUBSTITUTE
                     return node
             elif node.probe_ms <= now_ms:
                 self._discovery.probe(now_ms, node)
@@ -45,3 +49,7 @@ class NodeSelector:
         ring = self._discovery.ring
         is_free = not (op.pin or self._via) and op.asked.count(node) == 1
         return is_free and ring is not None and len(op.asked) <= ring.n
+
+
+def _is_conditional(op: Op) -> bool:
+    return op.kind is m.Put and op.flags & m.IF_SAME != 0

@@ -11,6 +11,7 @@ replica in it that is up coordinates. Clients follow that order, but may have an
     is an outlier, or was until recently  any other                     forwarded
     is not first for another reason       an edit, or sent here         forwarded
                                           because the primary was slow
+                                          or not connected yet
                                           any other                     coordinated
 
 The last row covers `via=`, and senders that could not reach the first replica. Puts that do not
