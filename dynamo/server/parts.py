@@ -24,6 +24,7 @@ from dynamo.core.node import Node
 from dynamo.osutil import log_queue
 from dynamo.server.backups import download as backup_download
 from dynamo.server.backups import writing as backup
+from dynamo.server.backups.manifest import BackupError
 from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import COLD_START_VARIABLE, Settings
@@ -279,6 +280,8 @@ def begin_backup(
     order: backup.BackupOrder,
     secret: RingSecret | None = None,
 ) -> backup.Finish:
+    if not (node.cluster.knows_all_partitions or node.replica.keys):
+        raise BackupError("the node is empty, and has not received the cluster state yet")
     contents: reports.BackupContents = {
         "keys": node.replica.keys,
         "ring_version": node.table.version,

@@ -9,10 +9,13 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import cache
+from pathlib import Path
 
 import pytest
 
+from dynamo.core.base import messages as m
 from tests.backups import drill
+from tests.backups.scenario import Scenario
 from tests.backups.seeds import chosen_seeds, run_seed
 
 pytestmark = pytest.mark.thorough
@@ -52,6 +55,23 @@ def test_good_backups_restore_and_losses_are_reported(seed: int) -> None:
     if seed in (*THOROUGH, *HEAVY):
         assert counts["restored"] >= 2
         assert counts["writes compared"] >= 20
+
+
+def test_an_empty_node_refuses_a_backup_until_it_has_the_cluster_state(tmp_path: Path) -> None:
+    def play(scenario: Scenario) -> None:
+        ring, request = scenario.ring, m.Backup(1, 1_000, str(tmp_path))
+        ring.wipe("n1")
+        ring.isolated = {"n1"}
+        ring.start(["n1"])
+        refusal = ring.request("n1", request)
+        assert isinstance(refusal, m.Failed)
+        assert "cluster state" in refusal.text
+        assert [*tmp_path.iterdir()] == []
+        scenario.heal()
+        assert ring.settle()
+        assert isinstance(ring.request("n1", request), m.StatusIs)
+
+    run_seed(1, play)
 
 
 @pytest.mark.slow
