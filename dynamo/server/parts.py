@@ -280,7 +280,7 @@ def begin_backup(
     order: backup.BackupOrder,
     secret: RingSecret | None = None,
 ) -> backup.Finish:
-    if not (node.cluster.knows_all_partitions or node.replica.keys):
+    if node.replica.empty and not node.cluster.knows_all_partitions:
         raise BackupError("the node is empty, and has not received the cluster state yet")
     contents: reports.BackupContents = {
         "keys": node.replica.keys,
