@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import random
 import re
 import shutil
 from contextlib import closing
 from pathlib import Path
 
+from dynamo.core.node import Node
 from tests.backups.catalog import USABLE, Result, Violation, parts_of, require
 from tests.backups.layout import Layout
 from tests.backups.ledger import Contents
@@ -40,16 +40,17 @@ def restore_and_read(
         for name in names:
             ring.add(name)
         ring.start(names)
+        had_loss = any(map(_has_permanent_loss, ring.nodes.values()))  # before their first step
         if not ring.settle(SETTLE_MS):
             raise Violation(USABLE, f"the ring does not converge: {ring.command('health')}")
-        if any(map(_records_a_loss, parts.values())):
-            ring.command("repair", "accept")  # until then, reads of the lost ranges fail
-            ring.settle()
+        if had_loss:  # reads of the lost ranges fail until it is accepted
+            result = ring.command("repair", "accept")
+            require(not result.code and ring.settle(SETTLE_MS), USABLE, result)
         return ring.read(keys), ring.wall_ms
 
 
-def _records_a_loss(part: Path) -> bool:
-    return json.loads((part / "backup.json").read_text())["lost_ms"] > 0
+def _has_permanent_loss(node: Node) -> bool:
+    return any(x.permanent for losses in node.replica.ledger.losses.values() for x in losses)
 
 
 def _restore(ring: BackupSimulatedRing, part: Path, *options: str) -> Result:
