@@ -23,13 +23,22 @@ from dynamo.core.cluster.items import Properties
 from dynamo.core.cluster.membership_ops import Refusal as Unwanted
 from dynamo.core.cluster.ring import storage_key
 from dynamo.core.coordinator.editing import Edit
+from dynamo.core.coordinator.put_decision import (
+    BucketRules,
+    Refuse,
+    Row,
+    Store,
+    decide,
+    value_to_store,
+)
 from dynamo.core.coordinator.requests import Rejected, response_values
-from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plain
+from dynamo.core.coordinator.updates import CrdtUpdate, check_plain
+from dynamo.core.coordinator.writes import requested_expiry_ms
 from dynamo.core.values import dvv, last_write_wins
 from dynamo.core.values.causal_context import merge_contexts
 from dynamo.core.values.context import seal, unseal
-from dynamo.core.values.expiry import expiry_origin, with_expiry
-from dynamo.core.values.rewrites import as_rewrite, may_add_sibling, revives_expired_value
+from dynamo.core.values.expiry import expiry_origin
+from dynamo.core.values.intents import Action, intent_of
 from dynamo.core.values.visible import visible_values
 
 NAMES = ("n1", "n2", "n3")
@@ -77,11 +86,12 @@ class FakeStore:
         if why := buckets.mismatch(properties, request):
             raise Refusal(m.WRONG_TYPE, why)
         request = buckets.with_defaults(properties, request, len(NAMES))
-        return (
-            self._get(request, wall_ms)
-            if isinstance(request, m.Get)
-            else self._put(request, wall_ms)
-        )
+        if isinstance(request, m.Get):
+            return self._get(request, wall_ms)
+        try:
+            return self._put(request, wall_ms)
+        except Rejected as error:
+            raise Refusal(error.code, error.text) from None
 
     def _status(self) -> Message:
         """Report convergence: one dictionary represents all replicas."""
@@ -141,68 +151,56 @@ class FakeStore:
         return m.RangeIs(req=0, keys=keys, upto=keys[-1] if len(keys) == span.limit else b"")
 
     def _put(self, request: m.Put, wall_ms: int) -> Message:
-        key, mode, put_id, w = request.key, request.mode, request.put_id, request.w
-        flags, payload = request.flags, request.value
-        clock = self._rows.get(key, [])
+        key, put_id, flags, intent = request.key, request.put_id, request.flags, intent_of(request)
+        assert intent is not None, "the client builds only valid puts"
+        row = Row(self._rows.get(key, []), wall_ms)
         try:
             given = unseal(_SECRET, key, request.context)
         except Malformed as error:
             raise Refusal(m.BAD_CONTEXT, str(error)) from None
         if put_id in self._applied:
-            return self._stored(key, clock, w, given, put_id, wall_ms)
-        expires_ms = (request.expires_ms or wall_ms + request.ttl_ms) if request.ttl_ms else 0
-        visible = self._live(key, clock, wall_ms)
-        default_ms = buckets.properties_of(self._properties, key).ttl_ms
-        try:
-            builder = self._maker(request, given, wall_ms)
-            kind = dvv.CRDT if flags & m.UPDATE else check_plain(payload, flags)
-            value = (put_id, kind, wall_ms, expires_ms, payload)
-            is_fixed = request.expires_ms > 0
-            value = with_expiry(value, flags, clock, given, visible, default_ms, 0, is_fixed)
-            if request.stamp_ms > 0 and not flags & (m.DELETE | m.UPDATE):
-                value = as_rewrite(value, clock, request.stamp_ms)
-            refuse_plain(value, visible)
-            if flags & m.IF_SAME and not self._meets_condition(request, clock, given, visible):
-                context = None
-            elif builder is None:
-                context = self._covered(mode, flags, clock, given, wall_ms)
-            else:
-                context = builder.prepare(clock)
-                if flags & m.UPDATE:  # with one replica, nothing can renew an expired state
-                    context = merge_contexts(context, dvv.context_of(clock))
-                value = builder.build(value, _ACTOR, context.get(_ACTOR, 0) + 1)
-        except Rejected as error:
-            raise Refusal(error.code, error.text) from None
-        if context is None:
-            identical = int(dvv.are_identical(visible))
-            return m.Conflict(
-                req=0,
-                context=seal(_SECRET, key, clock),
-                values=response_values(visible),
-                identical=identical,
-                expiry_origin=self._expiry_origin(key, visible, wall_ms),
-            )
-        if flags & m.UNREAD and (mode == m.CAUSAL or context is not given):
-            value = dvv.with_flags(value, dvv.UNREAD)
-        clock = _put(clock, context, value)
-        self._rows[key] = clock
+            return self._stored(key, row.clock, request.w, given, put_id, wall_ms)
+        ttl_ms = buckets.properties_of(self._properties, key).ttl_ms
+        bucket = BucketRules(self._keeps_newest(key), ttl_ms, CONFIG.siblings_max)
+        builder = self._builder(request, given, wall_ms)
+        kind = dvv.CRDT if intent.action is Action.UPDATE else check_plain(request.value, flags)
+        decision = decide(row, intent, given, bucket)
+        if isinstance(decision, Refuse):
+            raise Refusal(decision.code, decision.text)
+        if not isinstance(decision, Store):
+            return self._conflict(key, row.clock, wall_ms)
+        expires_ms = requested_expiry_ms(request, wall_ms) if request.ttl_ms else 0
+        value = value_to_store(
+            (put_id, kind, wall_ms, expires_ms, request.value),
+            request,
+            intent,
+            row=row,
+            context=given,
+            decision=decision,
+            bucket=bucket,
+            ttl_start_ms=wall_ms,
+        )
+        context = decision.context
+        if builder is not None:
+            context = builder.prepare(row.clock)
+            if intent.action is Action.UPDATE:  # no other replica can renew an expired state
+                context = merge_contexts(context, dvv.context_of(row.clock))
+            value = builder.build(value, _ACTOR, context.get(_ACTOR, 0) + 1)
+        clock = self._rows[key] = _put(row.clock, context, value)
         self._applied[put_id] = None
         self.written.append(key)
-        response = self._stored(key, clock, w, context, put_id, wall_ms)
+        response = self._stored(key, clock, request.w, context, put_id, wall_ms)
         return replace(response, values=response_values([value])) if flags & m.EDIT else response
 
-    def _meets_condition(
-        self, request: m.Put, clock: dvv.Clock, given: dvv.Context, visible: list[dvv.Value]
-    ) -> bool:
-        """Whether a put with IF_SAME may be stored."""
-        if request.flags & m.IF_EXISTS and not visible:
-            return False
-        has_siblings = request.mode == m.CAUSAL and not self._keeps_newest(request.key)
-        if has_siblings and may_add_sibling(request, clock, given):
-            return True
-        if request.stamp_ms and revives_expired_value(request, clock, given, visible):
-            return False
-        return dvv.is_covered(clock, given)
+    def _conflict(self, key: bytes, clock: dvv.Clock, wall_ms: int) -> m.Conflict:
+        visible = self._live(key, clock, wall_ms)
+        return m.Conflict(
+            req=0,
+            context=seal(_SECRET, key, clock),
+            values=response_values(visible),
+            identical=int(dvv.are_identical(visible)),
+            expiry_origin=self._expiry_origin(key, visible, wall_ms),
+        )
 
     def _expiry_origin(self, key: bytes, visible: list[dvv.Value], wall_ms: int) -> int:
         default_ms = buckets.properties_of(self._properties, key).ttl_ms
@@ -237,7 +235,7 @@ class FakeStore:
         self._put_ids += 1
         return self._put_ids.to_bytes(16, "big")
 
-    def _maker(self, request: m.Put, given: dvv.Context, wall_ms: int) -> dvv.ValueBuilder | None:
+    def _builder(self, request: m.Put, given: dvv.Context, wall_ms: int) -> dvv.ValueBuilder | None:
         """Return the value builder for an update or a last-write-wins put, else None."""
         key, flags, payload = request.key, request.flags, request.value
         if flags & m.UPDATE:
@@ -258,25 +256,6 @@ class FakeStore:
     def _live(self, key: bytes, clock: dvv.Clock, wall_ms: int) -> list[dvv.Value]:
         """Return the values that are visible to a reader."""
         return visible_values(clock, self._keeps_newest(key), wall_ms)
-
-    def _covered(
-        self, mode: int, flags: int, clock: dvv.Clock, given: dvv.Context, wall_ms: int
-    ) -> dvv.Context | None:
-        """Return what a put supersedes, or None if it found values that it may not replace."""
-        if mode == m.BLIND:
-            shown = dvv.live(clock, wall_ms)
-            if len(shown) >= CONFIG.siblings_max:
-                raise Refusal(
-                    m.TOO_MANY_SIBLINGS,
-                    f"the key has {len(shown)} concurrent values: read them, and put one value "
-                    "with the context of that read",
-                )
-            return {}
-        if mode == m.AUTO and not dvv.is_covered(clock, given):
-            return None
-        if flags & m.UNREAD and mode == m.AUTO:
-            return dvv.overwrite_context(dvv.release(clock, wall_ms), given)
-        return given
 
     def level(self, request: int, default: int) -> int:
         """Convert a consistency level to a count, for three replicas."""

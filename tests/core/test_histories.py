@@ -12,7 +12,9 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.trust import DiskTrust
+from dynamo.core.coordinator import writes
 from dynamo.core.coordinator.fanout import Fanout
+from dynamo.core.coordinator.put_decision import Store
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.serving import Serving
@@ -776,7 +778,7 @@ def test_first_attempt_arriving_after_its_retry_is_not_applied_again(monkeypatch
         "safe even if its age is unknown (seed 2033)"
     )
 
-    monkeypatch.setattr(Writes, "_resolve_context", auto_covers)
+    monkeypatch.setattr(writes, "decide", auto_covers)
     manual_ring = ManualRing(exchange_ms=1_000_000)
     late_first_attempt(manual_ring)
     manual_ring.settle()
@@ -785,8 +787,8 @@ def test_first_attempt_arriving_after_its_retry_is_not_applied_again(monkeypatch
     )
 
 
-def auto_covers(self, op, clock):
-    return op.context if op.options.mode == m.CAUSAL else dvv.context_of(clock)
+def auto_covers(row, intent, context, bucket):
+    return Store(dvv.context_of(row.clock) if intent.action.must_cover_row else context)
 
 
 def test_late_attempt_does_not_undo_a_delete(monkeypatch):
@@ -806,7 +808,7 @@ def test_late_attempt_does_not_undo_a_delete(monkeypatch):
         return manual_ring.read(a)
 
     assert deleted_and_late() == []
-    monkeypatch.setattr(Writes, "_resolve_context", auto_covers)
+    monkeypatch.setattr(writes, "decide", auto_covers)
     assert deleted_and_late() == ["x"]
 
 

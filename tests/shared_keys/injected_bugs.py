@@ -10,6 +10,7 @@ from dynamo.client.causality.own_puts import OwnPuts
 from dynamo.client.errors import KeyMissing
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
+from dynamo.core.coordinator import put_decision
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.values import expiry
 from dynamo.core.values.last_write_wins import TimestampIncrements
@@ -87,7 +88,7 @@ def response_hides_a_sibling_that_a_later_put_replaced(patch):
 
 
 def touch_revives_an_expired_value(patch):
-    patch.setattr(fakestore, "revives_expired_value", lambda *arguments: False)
+    patch.setattr(put_decision, "revives_expired_value", lambda *arguments: False)
 
 
 def must_exist_is_checked_only_by_the_read(patch):
@@ -107,7 +108,7 @@ def must_exist_only_guards_the_function(patch):
 
 
 def rewrite_undoes_a_delete(patch):
-    patch.setattr(fakestore, "may_add_sibling", lambda *arguments: True)
+    patch.setattr(put_decision, "may_add_sibling", lambda *arguments: True)
 
 
 def plain_put_replaces_siblings_that_another_thread_read(patch):

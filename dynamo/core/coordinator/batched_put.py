@@ -13,7 +13,6 @@ import msgspec
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.local_replicas import LocalReplicas
 from dynamo.core.cluster.ring import Ownership
-from dynamo.core.coordinator.put_options import MODES
 from dynamo.core.rows.replica import StoredPut
 from dynamo.core.values import dvv
 
@@ -42,9 +41,7 @@ _other_fields = attrgetter(*[name for name in _SHARED if name not in OPTION_FIEL
 
 def has_batched_options(request: m.Put) -> bool:
     """Whether a put's options allow it to be in a batch."""
-    if request.flags & ~BATCHED_FLAGS or any(_other_fields(request)):
-        return False
-    return request.mode in MODES
+    return not (request.flags & ~BATCHED_FLAGS or any(_other_fields(request)))
 
 
 class BatchedPut(msgspec.Struct, gc=False):

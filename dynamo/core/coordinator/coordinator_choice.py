@@ -71,7 +71,7 @@ class CoordinatorChoice:
         request = op.request
         if self._routing.is_avoided:
             return self._leaves_as_outlier(op)
-        is_substituted = request.routing == m.SUBSTITUTE and request.mode == m.AUTO
+        is_substituted = request.routing == m.SUBSTITUTE and op.intent.action.must_cover_row
         if not (is_substituted or request.flags & (m.EDIT | m.WITH_EDITS)):
             return False
         if type(op.client) is tuple or not needs_one_coordinator(request) or self._is_first(op):
@@ -82,7 +82,7 @@ class CoordinatorChoice:
     def hands_over(self, op: PutOperation) -> bool:
         """Like `leaves`, just before the put is stored. It may have waited since it arrived."""
         now_ms = self._turn.now_ms
-        is_overwrite = op.options.mode == m.AUTO
+        is_overwrite = op.intent.action.must_cover_row
         if self._cluster.draining and is_overwrite and not op.maybe_applied:
             self._operations.close(op)
             self._shutdown.reject(op.client, op.client_req)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo.core.base.messages import BLIND
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica, StoredPut
 from dynamo.core.values import dvv
+from dynamo.core.values.intents import Action
 from dynamo.core.values.records import encode_record
 
 
@@ -72,7 +72,7 @@ class LocalCopy:
             op.value,
             self._turn.wall_ms,
             update=op.update,
-            separate_actor=op.options.mode != BLIND,
+            separate_actor=op.intent.action is not Action.ADD_SIBLING,
         )
 
     def store_row(self, op: PutOperation, record: bytes, clock: dvv.Clock) -> StoredPut:
@@ -85,7 +85,7 @@ class LocalCopy:
             op.context,
             op.value,
             update=op.update,
-            separate_actor=op.options.mode != BLIND,
+            separate_actor=op.intent.action is not Action.ADD_SIBLING,
         )
 
     def store_own_hint(self, op: PutOperation, hint_target: str) -> None:

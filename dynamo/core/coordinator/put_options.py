@@ -5,9 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from dynamo.core.base import messages as m
-from dynamo.core.coordinator.requests import Rejected
 
-MODES = (m.CAUSAL, m.AUTO, m.BLIND)
 # The fields of `messages.Put` that may differ between a put and one that overwrites it on a hot
 # key. Every other field must be in `PutOptions`, or the overwritten put would ignore it.
 NOT_COMPARED = (
@@ -40,11 +38,8 @@ class PutOptions(msgspec.Struct, frozen=True, gc=False):
 
 
 def options_of(request: m.Put) -> PutOptions:
-    """Return the validated options, or raise `Rejected`. Levels are checked against the ring."""
-    mode, flags = request.mode, request.flags
-    if mode not in MODES:
-        raise Rejected(m.INVALID, "the put has an invalid mode")
-    if flags & m.UPDATE and (flags & m.DELETE or mode != m.CAUSAL):
-        raise Rejected(m.INVALID, "a CRDT update must use causal mode and cannot be a delete")
+    """Return the options of a put, which have not been validated."""
     sites = 0 if request.sites == 1 else request.sites
-    return PutOptions(mode=mode, flags=flags, w=request.w, pw=request.pw, sites=sites)
+    return PutOptions(
+        mode=request.mode, flags=request.flags, w=request.w, pw=request.pw, sites=sites
+    )

@@ -62,7 +62,7 @@ class Reservations:
         while reserved and next(iter(reserved.values()))[1] <= now_ms:
             reserved.popitem(last=False)
         until_ms = now_ms + self._config.replica_timeout_ms
-        reserved[op.storage_key] = op.value[dvv.PUT_ID], until_ms, op.options.flags & m.DELETE != 0
+        reserved[op.storage_key] = op.value[dvv.PUT_ID], until_ms, op.intent.is_delete
         reserved.move_to_end(op.storage_key)
         return self._operations.last_req
 
@@ -71,7 +71,7 @@ class Reservations:
         holder, until_ms, is_delete = self.reserved.get(op.storage_key, (b"", 0, False))
         if until_ms <= self._turn.now_ms or holder == op.value[dvv.PUT_ID]:
             return False
-        if op.options.flags & m.IF_SAME:
+        if op.intent.action.is_conditional:
             return is_delete
         return not (op.request.reservation and dvv.is_covered(clock, op.context))
 

@@ -232,14 +232,3 @@ def check_plain(payload: bytes, flags: int) -> int:
     except Malformed as error:
         raise Rejected(INVALID, str(error)) from None
     return dvv.CRDT
-
-
-def refuse_plain(value: dvv.Value, visible: list[dvv.Value]) -> None:
-    """Reject a plain value for a key that holds only CRDTs, which it would silently replace."""
-    plain = not value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.CRDT)
-    if plain and visible and all(other[dvv.FLAGS] & dvv.CRDT for other in visible):
-        kind = NAMES[crdt.kind_of(visible[0][dvv.PAYLOAD])]
-        raise Rejected(
-            WRONG_TYPE,
-            f"the key holds a {kind}, which a plain value cannot replace: delete it first",
-        )

@@ -8,17 +8,18 @@ the place of the newest in the order of concurrent values (`dvv.by_age`):
 
 Its timestamp is still the time of the rewrite, on which TTLs, purges and quarantine depend.
 
-A rewrite must not bring back a value that has been removed since the read. IF_SAME prevents that:
+A rewrite must not bring back a value that has been removed since the read. Its action
+prevents that (see `intents`):
 
-    AUTO      stored only if the key has no other version. An expiry change also needs a live value
-    CAUSAL    stored beside newer values too, unless one of them is a delete, or has replaced the
+    IF_SAME   stored only if the key has no other version. An expiry change also needs a live value
+    REWRITE   stored beside newer values too, unless one of them is a delete, or has replaced the
               newest value that was read
 """
 
 from __future__ import annotations
 
-from dynamo.core.base import messages as m
 from dynamo.core.values import dvv
+from dynamo.core.values.intents import Intent
 
 
 def as_rewrite(value: dvv.Value, clock: dvv.Clock, read_ms: int) -> dvv.Value:
@@ -32,21 +33,21 @@ def as_rewrite(value: dvv.Value, clock: dvv.Clock, read_ms: int) -> dvv.Value:
     return dvv.with_flags(value, max(1, min(written_ms, newest_ms)) << dvv.WRITTEN_SHIFT)
 
 
-def may_add_sibling(request: m.Put, clock: dvv.Clock, context: dvv.Context) -> bool:
-    """Whether a put with CAUSAL and IF_SAME may be stored beside versions that it has not read."""
-    if not request.stamp_ms:
+def may_add_sibling(intent: Intent, clock: dvv.Clock, context: dvv.Context) -> bool:
+    """Whether a put with the action REWRITE may be stored beside versions that it has not read."""
+    if not intent.read_ms:
         return True
     if dvv.has_unseen_delete(clock, context):
         return False
-    is_held = bool(_with_time(dvv.covered_values(clock, context), request.stamp_ms))
+    is_held = bool(_with_time(dvv.covered_values(clock, context), intent.read_ms))
     return is_held or dvv.lacks_versions(clock, context)
 
 
 def revives_expired_value(
-    request: m.Put, clock: dvv.Clock, context: dvv.Context, visible: list[dvv.Value]
+    intent: Intent, clock: dvv.Clock, context: dvv.Context, visible: list[dvv.Value]
 ) -> bool:
     """Whether a rewrite gives a new expiry to a value that has expired since it was read."""
-    if visible or request.flags & (m.IF_SAME | m.KEEP_TTL | m.DELETE) != m.IF_SAME:
+    if visible or intent.keeps_expiry or intent.is_delete:
         return False
     return not dvv.lacks_versions(clock, context)
 

@@ -16,6 +16,7 @@ from dynamo.core.coordinator.reservations import Reservations
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.quorum.levels import is_degradable
 from dynamo.core.values import web_session
+from dynamo.core.values.intents import Action, Intent
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import Trigger, scenario_with
 from dynamo.sim.failures.faults import Fault
@@ -125,7 +126,7 @@ def read_modify_write_overwritten(patcher: Patcher) -> None:
     def store_locally(self: Writes, op: PutOperation) -> bool:
         if op.options.flags & m.IF_SAME:
             op.options = replace_fields(op.options, flags=m.SLOPPY | m.RESERVE | m.PLAIN)
-            op.may_wait = True
+            op.intent, op.may_wait = Intent(Action.OVERWRITE), True
         return real(self, op)
 
     patcher.set(Writes, "_store_locally", store_locally)

@@ -77,7 +77,7 @@ def batch_ignores_siblings(patcher: Patcher) -> None:
     real = Batches._replaced
 
     def _replaced(self: Batches, batch: PutBatch, request: m.Put, record: bytes) -> Any:
-        if request.context or batch.last_write_wins:
+        if request.context or batch.bucket.last_write_wins:
             return real(self, batch, request, record)
         return dvv.decode(record[CHECKSUM_BYTES:]), {}
 

@@ -20,6 +20,7 @@ from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.safety.rollback import RollbackDetector
 from dynamo.core.values import dvv
 from dynamo.core.values.records import tree_hash
+from dynamo.sim.bugs.decisions import replace_whole_row
 from dynamo.sim.bugs.registry import BugRegistry, Patcher, SameBytes
 from dynamo.sim.bugs.triggers import (
     BLIND_WRITES,
@@ -319,12 +320,7 @@ def clocks_not_canonical(patcher: Patcher) -> None:
 @bug("D4: a delete covers what its client has read", "I6", "I1", trigger=RACES)
 def delete_covers_everything(patcher: Patcher) -> None:
     """A delete removes what its coordinator holds, read by its client or not."""
-    real = Writes._resolve_context
-
-    def context(self: Writes, op: PutOperation, clock: dvv.Clock) -> dvv.Context | None:
-        return dvv.context_of(clock) if op.options.flags & m.DELETE else real(self, op, clock)
-
-    patcher.set(Writes, "_resolve_context", context)
+    replace_whole_row(patcher, lambda intent: intent.is_delete)
 
 
 @bug("Y1, riak_kv#226: a delete undone", "I12", "I1", "I3", trigger=RACES)
@@ -353,10 +349,11 @@ def tombstone_dropped_at_once(patcher: Patcher) -> None:
 )
 def refused_and_stored(patcher: Patcher) -> None:
     """A put is rejected with CONFLICT but stored anyway."""
-    real = Writes._resolve_context
+    real = Writes._apply_decision
 
-    def context(self: Writes, op: PutOperation, clock: dvv.Clock) -> dvv.Context | None:
-        covered = real(self, op, clock)
-        return {} if covered is None else covered
+    def apply_decision(self: Writes, op: PutOperation, clock: dvv.Clock, has_put: bool) -> bool:
+        if not real(self, op, clock, has_put):
+            op.context = {}
+        return True
 
-    patcher.set(Writes, "_resolve_context", context)
+    patcher.set(Writes, "_apply_decision", apply_decision)

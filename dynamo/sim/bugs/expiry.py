@@ -10,7 +10,7 @@ from dynamo.client.calls.responses import Expiry
 from dynamo.client.protocol.op import Relayable
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ringtime import RingTime
-from dynamo.core.coordinator import writes
+from dynamo.core.coordinator import put_decision, writes
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.retired_actors import UNKNOWN, RetiredActors
 from dynamo.core.values import dvv, web_session
@@ -144,4 +144,4 @@ def missing_version_reported_as_purged(patcher: Patcher) -> None:
 @bug("I4: an expiry change does not make a value newer", "I4", trigger=TOUCHING, rare=True)
 def touch_counts_as_a_new_write(patcher: Patcher) -> None:
     """Under last write wins, a `touch` wins over a concurrent delete."""
-    patcher.set(writes, "as_rewrite", lambda value, clock, read_ms: value)
+    patcher.set(put_decision, "as_rewrite", lambda value, clock, read_ms: value)

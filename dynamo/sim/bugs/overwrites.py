@@ -9,9 +9,10 @@ from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.queues import Queues
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ringtime import RingTime
-from dynamo.core.coordinator.writes import Writes
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
+from dynamo.core.values.intents import Action
+from dynamo.sim.bugs.decisions import replace_whole_row
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import UNDER_REPLICATED, crashing, scenario_with
 
@@ -34,18 +35,6 @@ APART = scenario_with(
 )
 
 
-def _covering_all(patcher: Patcher, if_same: bool) -> None:
-    """Make such puts replace everything that their coordinator holds."""
-    real = Writes._resolve_context
-
-    def context(self: Writes, op: Any, clock: dvv.Clock) -> dvv.Context | None:
-        if op.options.mode == m.AUTO and bool(op.options.flags & m.IF_SAME) == if_same:
-            return {**op.context, **dvv.context_of(clock)}
-        return real(self, op, clock)
-
-    patcher.set(Writes, "_resolve_context", context)
-
-
 @bug(
     "D4: nothing is replaced that its client was not shown",
     "I1",
@@ -54,7 +43,7 @@ def _covering_all(patcher: Patcher, if_same: bool) -> None:
 )
 def auto_put_covers_what_is_held(patcher: Patcher) -> None:
     """A put without a prior read replaces values that its client never received."""
-    _covering_all(patcher, if_same=False)
+    replace_whole_row(patcher, lambda intent: intent.action is Action.OVERWRITE)
 
 
 @bug(
@@ -65,7 +54,7 @@ def auto_put_covers_what_is_held(patcher: Patcher) -> None:
 )
 def changed_though_it_was_not_the_same(patcher: Patcher) -> None:
     """A conditional write succeeds although the value has changed."""
-    _covering_all(patcher, if_same=True)
+    replace_whole_row(patcher, lambda intent: intent.action is Action.IF_SAME)
 
 
 @bug("D5: one put, one id", "I4", trigger=crashing(weights={"auto": 1}), rare=True)

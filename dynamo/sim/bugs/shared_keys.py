@@ -16,10 +16,12 @@ from dynamo.client.causality.resent_puts import Sibling
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
-from dynamo.core.coordinator import writes
+from dynamo.core.coordinator import put_decision
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import expiry
+from dynamo.core.values.intents import Action
 from dynamo.core.values.last_write_wins import TimestampIncrements
+from dynamo.sim.bugs.decisions import decide_as
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import UNDER_REPLICATED, scenario_with
 
@@ -63,7 +65,7 @@ def write_back_omits_a_value_in_transit(patcher: Patcher) -> None:
 @bug("0.9.0: a merged value undid a delete", "I17", trigger=MODIFYING, rare=True)
 def rewrite_stored_beside_a_delete(patcher: Patcher) -> None:
     """A merged value is stored although its key has been deleted since the read."""
-    patcher.set(writes, "may_add_sibling", lambda request, clock, context: True)
+    patcher.set(put_decision, "may_add_sibling", lambda intent, clock, context: True)
 
 
 @bug(
@@ -79,7 +81,7 @@ def last_attempt_of_modify_wins(patcher: Patcher) -> None:
         return structs.replace(real(self, op), last_write_wins=None)
 
     patcher.set(CallContext, "read_before_write", read_before_write)
-    patcher.set(writes.Writes, "_must_be_same", staticmethod(lambda op, clock: False))
+    decide_as(patcher, Action.REWRITE, Action.REPLACE)
 
 
 @bug(
@@ -109,13 +111,13 @@ def rewrite_restarts_an_expired_ttl(patcher: Patcher) -> None:
 @bug("0.9.0: an expired value returned", "I36", trigger=STALLED_REWRITES)
 def touch_revives_an_expired_value(patcher: Patcher) -> None:
     """A `touch` succeeds although the value has expired since its read."""
-    patcher.set(writes, "revives_expired_value", lambda request, clock, context, visible: False)
+    patcher.set(put_decision, "revives_expired_value", lambda *_: False)
 
 
 @bug("must_exist never recreates a key", "I36", trigger=STALLED_REWRITES)
 def must_exist_ignored_by_the_node(patcher: Patcher) -> None:
     """A put with IF_EXISTS is stored although the value has expired since its read."""
-    patcher.set(writes.Writes, "_replaces_live_value", lambda self, op, clock: True)
+    decide_as(patcher, Action.IF_EXISTS, Action.IF_SAME)
 
 
 @bug(

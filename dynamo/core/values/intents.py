@@ -1,0 +1,74 @@
+"""What a put means. On the wire, that is a mode and some flags, which only this module decodes.
+
+    action        the put supersedes                   if the row has other versions
+    ADD_SIBLING   nothing                              it becomes their sibling
+    REPLACE       what its context covers              it becomes their sibling
+    UPDATE        the states that it is applied to     it is applied to them too (see `updates`)
+    REWRITE       what its context covers              it becomes their sibling if that undoes no
+                                                       write (see `rewrites`); otherwise CONFLICT
+    OVERWRITE     the current value                    CONFLICT, and the client sends another round
+    IF_SAME       what its context covers              CONFLICT
+    IF_EXISTS     likewise, and that includes a value  CONFLICT, also if the key has no live value
+
+In a last-write-wins bucket, a put without a condition supersedes every version instead, and a
+rewrite is treated like IF_SAME. `put_decision` applies these rules.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+import msgspec
+
+from dynamo.core.base import messages as m
+from dynamo.core.values.crdt import CRDT_TAG
+
+ACTION_FLAGS = m.UPDATE | m.IF_SAME | m.IF_EXISTS
+
+
+class Action(Enum):
+    """What a put does with the key's versions. `mode` and `flags` are its encoding."""
+
+    ADD_SIBLING = m.BLIND, 0
+    REPLACE = m.CAUSAL, 0
+    UPDATE = m.CAUSAL, m.UPDATE
+    REWRITE = m.CAUSAL, m.IF_SAME
+    OVERWRITE = m.AUTO, 0
+    IF_SAME = m.AUTO, m.IF_SAME
+    IF_EXISTS = m.AUTO, m.IF_SAME | m.IF_EXISTS
+
+    def __init__(self, mode: int, flags: int) -> None:
+        self.mode = mode
+        self.flags = flags
+        self.is_conditional = flags & m.IF_SAME != 0
+        self.must_cover_row = mode == m.AUTO
+
+
+_ACTIONS = {action.value: action for action in Action}
+
+
+class Intent(msgspec.Struct, frozen=True, gc=False):
+    """An action, and the properties of the value that affect where it may be stored."""
+
+    action: Action
+    is_delete: bool = False
+    is_crdt: bool = False  # its value is a whole CRDT state, such as an imported one
+    is_unread: bool = False  # its client has received siblings without reading them
+    keeps_expiry: bool = False
+    read_ms: int = 0  # see `Put.stamp_ms`
+
+
+def intent_of(request: m.Put) -> Intent | None:
+    """Decode a put, or return None if its mode and flags have no meaning together."""
+    flags = request.flags
+    action = _ACTIONS.get((request.mode, flags & ACTION_FLAGS))
+    if action is None or (flags & m.UPDATE and flags & m.DELETE):
+        return None
+    return Intent(
+        action,
+        is_delete=flags & m.DELETE != 0,
+        is_crdt=request.value[:1] == CRDT_TAG,
+        is_unread=flags & m.UNREAD != 0,
+        keeps_expiry=flags & m.KEEP_TTL != 0,
+        read_ms=request.stamp_ms,
+    )
