@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext, ReadArgs, WriteArgs
 from dynamo.client.calls.changes import PLAIN
-from dynamo.client.calls.conditional import Target, overtaken, put_if_same
+from dynamo.client.calls.conditional import Target, conditional_put, overtaken
 from dynamo.client.calls.edits import edit
 from dynamo.client.calls.responses import left_ms, response_of
 from dynamo.client.errors import CodecError, ConnectionFailed, DynamoError, OperationError
@@ -123,12 +123,12 @@ def write(
     params = calls.put_params(_expiry(calls, record), payload, calls.availability)
     full, until = calls.full_key(key), calls.deadline_ms()
     if can_retry and len(payload) >= LARGE_BYTES:
-        op = yield from put_if_same(calls, Target(full, params, until), payload, context, None)
-        if isinstance(op.response, m.Conflict):
-            raise overtaken(full, op.maybe_applied)
+        op = conditional_put(calls, Target(full, params, until), context)
     else:
         op = calls.put_op(full, until, params, context)
-        yield op
+    yield op
+    if isinstance(op.response, m.Conflict):
+        raise overtaken(full, op.maybe_applied)
     return merge([record, *_decode(response_of(op).values)])
 
 

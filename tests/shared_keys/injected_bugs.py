@@ -13,6 +13,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.coordinator import put_decision
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.values import expiry
+from dynamo.core.values.intents import Action
 from dynamo.core.values.last_write_wins import TimestampIncrements
 from dynamo.testing import fakestore
 
@@ -92,7 +93,7 @@ def touch_revives_an_expired_value(patch):
 
 
 def must_exist_is_checked_only_by_the_read(patch):
-    patch.setattr(m, "IF_EXISTS", 0)
+    patch.setattr(Action.IF_EXISTS, "flags", m.IF_SAME)
 
 
 def must_exist_only_guards_the_function(patch):

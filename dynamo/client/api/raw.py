@@ -32,6 +32,7 @@ from dynamo.client.protocol.outcomes import rename_option
 from dynamo.client.protocol.params import RingParams, StatusParams
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
+from dynamo.core.values.intents import Action
 
 
 class Stored(NamedTuple):
@@ -177,8 +178,10 @@ class Raw:
         params = replace(
             self._params, flags=flags, ttl_ms=ttl_ms, payload=payload, expires_ms=expires_ms
         )
-        mode = m.BLIND if context is None else m.AUTO if flags & m.IF_SAME else m.CAUSAL
-        op = self._calls.put_op(full, self._calls.deadline_ms(), params, context or b"", mode)
+        action = Action.IF_SAME if flags & m.IF_SAME else Action.REPLACE
+        if context is None:
+            action, context = Action.ADD_SIBLING, b""
+        op = self._calls.put_op(full, self._calls.deadline_ms(), params, context, action)
         yield op
         response: m.WithValues = _bulk_response(op)
         return response

@@ -31,6 +31,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
 from dynamo.core.values.crdt import covers
 from dynamo.core.values.dvv import Context as Versions
+from dynamo.core.values.intents import Action
 
 
 class ReadArgs(msgspec.Struct, frozen=True, gc=False):
@@ -330,10 +331,16 @@ class CallContext:
         )
 
     def put_op(
-        self, full: bytes, until: int, params: PutParams, context: bytes, mode: int = m.CAUSAL
+        self,
+        full: bytes,
+        until: int,
+        params: PutParams,
+        context: bytes,
+        action: Action = Action.REPLACE,
     ) -> Op:
         """Build a put."""
-        return Op(m.Put, full, until, params, mode, context, self.options.tries)
+        params = params.for_action(action)
+        return Op(m.Put, full, until, params, action.mode, context, self.options.tries)
 
     # --- scans and ranges ---------------------------------------------------------------------
 

@@ -28,6 +28,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values import crdt as cv
 from dynamo.core.values import edits, packed
+from dynamo.core.values.intents import Action
 
 Change = list[Any]  # a `core.values.crdt` operation; in a remove, the element is unencoded
 Path = list[tuple[int, str]]
@@ -229,8 +230,8 @@ def update(
         if not any(change[1] != cv.REMOVE or change[3] for change in changes):
             return  # none of the elements to remove is present
     payload = msgspec.msgpack.encode([kind, changes])
-    params = calls.put_params(WriteArgs(ttl=ttl), payload, m.UPDATE | calls.availability)
-    op = calls.put_op(full, until, params, context)
+    params = calls.put_params(WriteArgs(ttl=ttl), payload, calls.availability)
+    op = calls.put_op(full, until, params, context, Action.UPDATE)
     # A node that is still applying a large batch looks unresponsive. Sending the batch to the
     # other replicas would keep all of them busy at once.
     outlasts_try = len(changes) // CHANGES_PER_MS > calls.options.timeout_ms // calls.options.tries

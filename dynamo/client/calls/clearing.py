@@ -21,15 +21,17 @@ from msgspec.structs import replace
 
 from dynamo.client.calls.batch import Flow, Key, Progress, batch
 from dynamo.client.calls.call_context import CallContext
-from dynamo.client.calls.conditional import Target, covers_values, overtaken, put_if_same
-from dynamo.client.calls.overwrite import next_round, overwrite
+from dynamo.client.calls.conditional import Target, conditional_put, covers_values, overtaken
+from dynamo.client.calls.overwrite import Overwrite
 from dynamo.client.calls.responses import response_of
+from dynamo.client.calls.rounds import next_round, send
 from dynamo.client.calls.scan import ScannedKey, with_pr
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
 from dynamo.core.values.crdt import covers
+from dynamo.core.values.intents import Action
 
 RATE = 5_000  # default limit, in keys per second
 GROUP_KEYS = 100  # deletes in flight at once
@@ -110,10 +112,10 @@ def delete_scanned(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
             return maybe_applied and not latest.values
         # On a busy key, a later put of the same bytes can also have the same timestamp.
         if all(old) and (latest.dots is None or covers_values(scanned.response.context, latest)):
-            op = yield from put_if_same(calls, target, b"", latest.context, None)
+            op = conditional_put(calls, target, latest.context)
         else:  # there is another value, which the scan's context does not cover
             op = calls.put_op(full, target.until, params, scanned.response.context)
-            yield op
+        yield op
         if isinstance(op.response, m.PutOk):
             calls.context_cache().wrote(full, op.response.context)
             if any(old):
@@ -149,13 +151,13 @@ def invalidate(
     maybe_applied = False
     for _ in range(ATTEMPTS):
         # With IF_SAME, even a last-write-wins bucket reports that the value has gone.
-        op = calls.put_op(full, calls.deadline_ms(), params.with_flags(m.IF_SAME), context, m.AUTO)
+        op = calls.put_op(full, calls.deadline_ms(), params, context, Action.IF_SAME)
         yield op
         is_changed = isinstance(op.response, m.Conflict) and bool(op.response.values)
         is_replaced = is_changed and not may_be_old(op)
         if is_changed and not is_replaced:
-            op = next_round(op, op.response.context, m.AUTO, params.flags)
-            op = yield from overwrite(op, lambda *siblings: b"")
+            op = next_round(op, Action.OVERWRITE, op.response.context, params.flags)
+            op = yield from send(calls, op, calls.context_cache(), Overwrite(op, lambda *_: b""))
         maybe_applied |= isinstance(op.response, m.PutOk) or op.maybe_applied
         is_lagging = op.response and not covers(peek(op.response.context), peek(context))
         if is_replaced or is_lagging:

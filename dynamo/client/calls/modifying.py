@@ -14,17 +14,14 @@ from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteArgs
 from dynamo.client.calls.forcing import keeps_both_changes, keeps_equal_changes
 from dynamo.client.calls.merging import refuse_coroutine
-from dynamo.client.calls.overwrite import (
-    is_last_round,
-    next_round,
-)
 from dynamo.client.calls.responses import (
     Expiry,
     ValuesResponse,
     response_of,
 )
+from dynamo.client.calls.rounds import is_last_round, next_round, send
 from dynamo.client.calls.siblings import encode_replacement, payloads_of, single_value
-from dynamo.client.causality.context_cache import ContextCache, logical_time
+from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import (
     KeyMissing,
     Overtaken,
@@ -39,6 +36,7 @@ from dynamo.client.unknown_fields import inherit
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
 from dynamo.core.quorum.levels import is_degradable
+from dynamo.core.values.intents import Action
 
 Key = SortKey
 MUTABLE = (list, dict, set)
@@ -127,13 +125,11 @@ def modify(
         return value
     params = replace(writing.with_expiry(params, Expiry.of(response)), payload=payload)
     params = params.as_rewrite(response.values[0][m.VALUE_STAMP_MS])
-    repeat = calls.put_op(op.key, op.deadline_ms, params, response.context)
+    repeat = calls.put_op(op.key, op.deadline_ms, params, response.context, Action.REWRITE)
     contexts = calls.context_cache()
-    yield repeat
-    if type(repeat.response) is m.PutOk:
+    yield from send(calls, repeat, contexts)
+    if type(repeat.response) is m.PutOk:  # otherwise the change is still stored
         writing.record_write(calls, key, op.key, repeat, repeat.response, contexts)
-    else:  # the change is still stored
-        writing.record_unknown_outcome(calls, repeat, contexts)
     return value
 
 
@@ -228,67 +224,54 @@ def read_modify_write(
     read may degrade if the write may, and with `has_default` it needs no replica.
     """
     full, contexts, ticket = calls.full_key(key), calls.context_cache(), QueueTicket()
-    began = logical_time()
-    op = calls.get_before(params, full, until, params.flags & (m.ALWAYS_AVAILABLE | m.MODIFY))
-    op.ticket = ticket
-    try:
-        yield op
-        began_ms = op.started_ms
-        op = yield from calls.fresh(full, op)
-        read: m.GetOk = calls.read_before_write(op) if has_default else response_of(op)
-        calls.classify_read(op)
-        if read.degraded:  # looking for a quorum again would use up the remaining time
-            params = params.with_flags(m.DEGRADE)
-        latest: ValuesResponse = read
-        mode, rounds = m.AUTO, 0
-        while True:
-            context = latest.context
-            contexts.read(full, began, context, len(latest.values))
-            chosen = choose(latest)
-            if chosen is None:
-                yield writing.release_op(full, ticket)
-                return None
-            payload, flags = chosen
-            proposed = replace(params, flags=params.flags | flags | m.IF_SAME, payload=payload)
-            began, rounds = logical_time(), rounds + 1
-            op = calls.put_op(
-                full, until, writing.with_expiry(proposed, Expiry.of(latest)), context, mode
-            )
-            op.ticket = ticket
-            response = yield from _sent(calls, op, contexts)
-            if not isinstance(response, m.Conflict):
-                if flags & m.DELETE:
-                    op = yield from deleting.finish_conditional(calls, key, op)
-                    response = response_of(op)
-                writing.record_write(calls, key, full, op, response, contexts)
-                return (op, response) if response.values else None
-            if op.maybe_applied:
-                # Choosing again would apply the change twice if the first attempt was stored.
-                if read.last_write_wins or not may_force(response, True):
-                    writing.record_unknown_outcome(calls, op, contexts)
-                    raise _overtaken(op, rounds, "one attempt may have been stored", True)
-                op = next_round(op, op.context, m.CAUSAL, op.flags & ~m.IF_SAME)
-                response = yield from _sent(calls, op, contexts)
-                writing.record_write(calls, key, full, op, response, contexts)
-                return (op, response) if response.values else None
-            if is_last_round(op, began_ms):
-                if read.last_write_wins or not may_force(response, False):
-                    raise _overtaken(op, rounds, "nothing was stored", False)
-                mode = m.CAUSAL
-            latest = response
-    except Exception:
-        if op.response is not None:
-            yield writing.release_op(full, ticket)
-        raise
+    first = calls.get_before(params, full, until, params.flags & (m.ALWAYS_AVAILABLE | m.MODIFY))
+    first.ticket = ticket
+    began, rounds, is_last_write_wins = logical_time(), 0, False
+
+    def attempt(latest: ValuesResponse, action: Action) -> Op | None:
+        nonlocal began, rounds
+        contexts.read(full, began, latest.context, len(latest.values))
+        if (chosen := choose(latest)) is None:
+            return None
+        payload, flags = chosen
+        proposed = replace(params, flags=params.flags | flags, payload=payload)
+        proposed = writing.with_expiry(proposed, Expiry.of(latest))
+        began, rounds = logical_time(), rounds + 1
+        op = calls.put_op(full, until, proposed, latest.context, action)
+        op.ticket = ticket
+        return op
+
+    def choose_again(op: Op) -> Op | None:
+        nonlocal params, is_last_write_wins
+        if op.kind is m.Get:
+            read: m.GetOk = calls.read_before_write(op) if has_default else response_of(op)
+            calls.classify_read(op)
+            if read.degraded:  # looking for a quorum again would use up the remaining time
+                params = params.with_flags(m.DEGRADE)
+            is_last_write_wins = bool(read.last_write_wins)
+            return attempt(read, Action.IF_SAME)
+        conflict = response_of(op)
+        if not op.maybe_applied and not is_last_round(op, first.started_ms):
+            return attempt(conflict, Action.IF_SAME)
+        if is_last_write_wins or not may_force(conflict, op.maybe_applied):
+            raise _overtaken(op, rounds)
+        if op.maybe_applied:  # choosing again could apply the change twice
+            return next_round(op, Action.REPLACE, op.context, op.flags)
+        return attempt(conflict, Action.REWRITE)
+
+    op = yield from send(calls, first, contexts, choose_again)
+    if op.kind is m.Get or type(response_of(op)) is m.Conflict:
+        return None
+    if op.flags & m.DELETE:
+        op = yield from deleting.remove_read_changes(calls, key, op)
+    response = response_of(op)
+    writing.record_write(calls, key, full, op, response, contexts)
+    return (op, response) if response.values else None
 
 
-def _sent(calls: CallContext, op: Op, contexts: ContextCache) -> Flow[Any]:
-    yield op
-    return writing.put_response(calls, op, contexts)
-
-
-def _overtaken(op: Op, rounds: int, what: str, maybe_applied: bool) -> Overtaken:
-    key = shown_key(op.key)
+def _overtaken(op: Op, rounds: int) -> Overtaken:
+    key, maybe_applied = shown_key(op.key), op.maybe_applied
+    what = "one attempt may have been stored" if maybe_applied else "nothing was stored"
     tries = "once" if rounds == 1 else f"{rounds} times"
     return Overtaken(
         f"concurrent writes changed {key!r} {tries} during this call; {what}",

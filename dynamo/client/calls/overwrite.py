@@ -9,10 +9,6 @@ cannot overwrite later writes. The coordinator makes concurrent overwrites wait 
 quarter of the timeout is left. The put is then stored with the last context, at worst
 as a sibling of newer writes.
 
-All rounds share one put id. Otherwise, a first attempt that was stored late, read and replaced
-would not be recognized, and the next round would overwrite its replacement. A merged value is a
-different put and gets a new id.
-
 A coordinator that lags behind the other replicas accepts a put without replacing the current value.
 The acknowledgement then lists both, and the client writes its value again, as a new put:
 
@@ -31,63 +27,48 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.responses import siblings_of
+from dynamo.client.calls.rounds import follow_up, is_last_round, next_put, next_round, send
+from dynamo.client.causality.context_cache import ContextCache
 from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.values.crdt import CRDT_TAG
+from dynamo.core.values.intents import Action
 
 # Takes a CONFLICT, and whether the put may already have been stored. Returns the replacement of its
 # siblings, or None to keep them.
 Absorb = Callable[[m.Conflict, bool], bytes | None]
 
-LAST_SHARE = 4  # the last quarter of the timeout is reserved for finishing the call
+
+class Overwrite:
+    """The policy of an overwrite whose first round is `first` (see `rounds`)."""
+
+    def __init__(self, first: Op, absorb: Absorb) -> None:
+        self._first, self._absorb = first, absorb
+        self._flags = first.flags
+        self._has_merged = False
+
+    def __call__(self, op: Op) -> Op:
+        conflict, flags, is_delete = op.response, self._flags, self._flags & m.DELETE
+        values, is_last = siblings_of(conflict), is_last_round(op, self._first.started_ms)
+        action = Action.REPLACE if is_last else Action.OVERWRITE
+        if self._has_merged or len(values) > 1:
+            payload = self._absorb(replace(conflict, values=values), op.maybe_applied)
+            self._has_merged = payload is not None and not is_delete
+            if payload is not None and not is_delete:
+                self._flags &= ~m.PLAIN
+                params = replace(op.params, flags=op.flags & ~(m.UNREAD | m.PLAIN), payload=payload)
+                return next_put(op, action, conflict.context, params)
+            if payload is None and not conflict.identical:  # which are like a single value
+                return next_round(
+                    op, action, b"" if is_last else conflict.context, flags | m.UNREAD
+                )
+        is_late = is_last and not is_delete
+        return next_round(op, action, conflict.context, flags | m.UNREAD if is_late else flags)
 
 
-def is_last_round(op: Op, began_ms: int) -> bool:
-    """Whether the round after `op` must be the last of a call that started at `began_ms`.
-
-    On a high-latency link, enough time must remain for two rounds.
-    """
-    left_ms = op.deadline_ms - op.ended_ms
-    return left_ms <= max(
-        (op.deadline_ms - began_ms) // LAST_SHARE, 2 * (op.ended_ms - op.asked_ms)
-    )
-
-
-def overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
-    """Execute a put in mode AUTO, and return its last operation."""
-    yield op
-    return (yield from continue_overwrite(op, absorb))
-
-
-def continue_overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
-    """Like `overwrite`, for a put whose first round has finished."""
-    flags, merged, began_ms = op.flags, False, op.started_ms
-    while op.response is not None and isinstance(op.response, m.Conflict):
-        context, values = op.response.context, siblings_of(op.response)
-        mode = m.CAUSAL if is_last_round(op, began_ms) else m.AUTO
-        payload: bytes | None = op.params.payload
-        if merged or len(values) > 1:
-            payload = absorb(replace(op.response, values=values), op.maybe_applied)
-            merged = payload is not None and not flags & m.DELETE
-            if payload is None and op.response.identical:
-                payload = op.params.payload  # replace them like a single value
-        if payload is None:
-            op = next_round(op, context, mode, flags | m.UNREAD)
-            if mode == m.CAUSAL:
-                op.context = b""
-        elif merged:
-            flags &= ~m.PLAIN
-            op = next_round_with_value(op, context, mode, payload)
-        else:
-            is_late = mode == m.CAUSAL and not flags & m.DELETE
-            op = next_round(op, context, mode, flags | (m.UNREAD if is_late else 0))
-        yield op
-    return op
-
-
-def replace_missed_value(op: Op, is_pinned: bool) -> Flow[Op]:
+def replace_missed_value(calls: CallContext, op: Op, contexts: ContextCache) -> Flow[Op]:
     """Replace the current value if an acknowledged overwrite has missed it. Return the last put.
 
     That put may have failed. Nothing else would remove the value, because later overwrites take
@@ -95,7 +76,7 @@ def replace_missed_value(op: Op, is_pinned: bool) -> Flow[Op]:
     or if the put has replaced nothing.
 
     Another client may have read and replaced the value already, and the lagging coordinator would
-    not know. Unless the client `is_pinned`, a replica that has both values therefore decides.
+    not know. Unless the client has `via`, a replica that has both values therefore decides.
     """
     response = op.response
     if not op.flags & m.PLAIN or response.overwritten or (op.context and not response.behind):
@@ -108,54 +89,21 @@ def replace_missed_value(op: Op, is_pinned: bool) -> Flow[Op]:
     flags = op.flags & ~(m.RESERVE | m.UNREAD)
     omit = op.params.omit & ~m.OMIT_CONFLICTING  # the values of a CONFLICT are compared below
     params = replace(op.params, flags=flags, omit=omit, reservation=0)
-    repeat = follow_up(op, params.with_flags(m.IF_SAME), m.AUTO)
-    if not is_pinned and not op.sites:
+    repeat = follow_up(op, Action.IF_SAME, params)
+    if not calls.options.via and not op.sites:
         fallbacks = dict(response.stand_ins)
         repeat.pin = next((name for name in response.acked[1:] if name not in fallbacks), "")
-    yield repeat
-    if type(repeat.response) is m.Conflict:
-        if any(value not in repeat.response.values for value in response.values):
-            return op  # a concurrent write has replaced them
-        repeat = next_round(repeat, response.context, m.CAUSAL, params.flags)
+
+    def beside_newer_values(rejected: Op) -> Op | None:
+        if rejected is not repeat or any(
+            x not in rejected.response.values for x in response.values
+        ):
+            return None  # a concurrent write has replaced them
         own = response.values[payloads.index(params.payload)]
-        repeat.params = repeat.params.as_rewrite(own[m.VALUE_STAMP_MS])
-        yield repeat
-        if type(repeat.response) is m.Conflict:
-            return op
-    return op if repeat.response is None and op.may_degrade else repeat
+        following = next_round(rejected, Action.REWRITE, response.context, flags)
+        following.params = following.params.as_rewrite(own[m.VALUE_STAMP_MS])
+        return following
 
-
-def follow_up(op: Op, params: PutParams, mode: int) -> Op:
-    """Build a write that replaces all values in the acknowledgement of `op`.
-
-    Time may be short, so it skips the nodes that `op` has asked in vain.
-    """
-    following = Op(m.Put, op.key, op.deadline_ms, params, mode, op.response.context, op.tries)
-    following.uncertain = True
-    following.asked = [node for node in op.asked if node.name != op.coordinator]
-    following.tries += len(following.asked)
-    return following
-
-
-def next_round(op: Op, context: bytes, mode: int, flags: int) -> Op:
-    """Build the next round of the same put."""
-    following = _next(op, context, mode, replace(op.params, flags=flags))
-    following.put_id = op.put_id
-    if op.maybe_applied:
-        following.sent = op.sent  # makes the coordinator look for the put id first
-    return following
-
-
-def next_round_with_value(op: Op, context: bytes, mode: int, payload: bytes) -> Op:
-    """Build the next round with a different value, and therefore a new put id."""
-    flags = op.flags & ~(m.UNREAD | m.PLAIN)
-    return _next(op, context, mode, replace(op.params, flags=flags, payload=payload))
-
-
-def _next(op: Op, context: bytes, mode: int, params: PutParams) -> Op:
-    if type(op.response) is m.Conflict and op.response.reservation != params.reservation:
-        params = replace(params, reservation=op.response.reservation)
-    following = Op(m.Put, op.key, op.deadline_ms, params, mode, context, op.tries)
-    following.ticket = op.ticket
-    following.uncertain = op.maybe_applied
-    return following
+    last = yield from send(calls, repeat, contexts, beside_newer_values)
+    is_optional = type(last.response) is m.Conflict or (last.response is None and op.may_degrade)
+    return op if is_optional else last

@@ -14,6 +14,7 @@ from dynamo.client.causality.context_cache import ContextCache
 from dynamo.client.causality.resent_puts import Sibling
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
+from dynamo.core.values.intents import Action
 
 
 def are_own(calls: CallContext, op: Op, contexts: ContextCache, replaces_own_writes: bool) -> bool:
@@ -43,4 +44,10 @@ def repeat_op(calls: CallContext, op: Op) -> Op:
         params = params.as_rewrite(own[m.VALUE_STAMP_MS])
         if params.ttl_ms and not params.flags & m.KEEP_TTL and len(own) > m.VALUE_EXPIRES_MS:
             params = replace(params, expires_ms=own[m.VALUE_EXPIRES_MS])
-    return calls.put_op(op.key, op.deadline_ms, params, response.context)
+    return calls.put_op(
+        op.key,
+        op.deadline_ms,
+        params,
+        response.context,
+        Action.REPLACE if op.flags & m.DELETE else Action.REWRITE,
+    )

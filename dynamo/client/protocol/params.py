@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.values.intents import ACTION_FLAGS, Action
 
 # The parameters that have another name in their message.
 _MESSAGE_NAMES = {"partition": "arc", "payload": "value", "topic": "key"}
@@ -59,9 +60,14 @@ class PutParams(Params, frozen=True):
         """Return a copy that also has these flags."""
         return replace(self, flags=self.flags | flags)
 
+    def for_action(self, action: Action) -> PutParams:
+        """Return these parameters with the flags of an action, and of no other."""
+        flags = self.flags & ~ACTION_FLAGS | action.flags
+        return self if flags == self.flags else replace(self, flags=flags)
+
     def as_rewrite(self, stamp_ms: int) -> PutParams:
         """Return a copy that stands for the value with this time (see `core.values.rewrites`)."""
-        return replace(self, flags=self.flags & ~m.RESERVE | m.IF_SAME, stamp_ms=stamp_ms)
+        return replace(self, flags=self.flags & ~m.RESERVE, stamp_ms=stamp_ms)
 
 
 class RingParams(Params, frozen=True):

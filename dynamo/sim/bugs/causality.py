@@ -97,7 +97,7 @@ def cancelled_call_keeps_its_turn(patcher: Patcher) -> None:
 def overwrite_keeps_missed_value(patcher: Patcher) -> None:
     """A plain put succeeds although its lagging coordinator has not replaced the current value."""
 
-    def replace_missed_value(op: Op, is_pinned: bool) -> Flow[Op]:
+    def replace_missed_value(calls: Any, op: Op, contexts: Any) -> Flow[Op]:
         yield from ()
         return op
 

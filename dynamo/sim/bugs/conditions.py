@@ -12,6 +12,7 @@ from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values import dvv
+from dynamo.sim.bugs.decisions import forget_earlier_attempts
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import LATE, LOSSY, scenario_with
 
@@ -26,15 +27,14 @@ CLEARING = scenario_with(weights={"clear": 1}, clients=2, load_ms=600)
 @bug("I17: check, then act", "I17", trigger=RACING)
 def condition_checked_only_by_the_client(patcher: Patcher) -> None:
     """A conditional write is sent as an ordinary put, so every racing call succeeds."""
-    real = conditional.put_if_same
+    real = conditional.conditional_put
 
-    def put_if_same(*args: Any) -> Flow[Op]:
-        op = next(real(*args))
+    def conditional_put(*args: Any) -> Op:
+        op = real(*args)
         op.mode = m.CAUSAL
-        yield op
         return op
 
-    patcher.set(conditional, "put_if_same", put_if_same)
+    patcher.set(conditional, "conditional_put", conditional_put)
 
 
 @bug("I17: a write replaces its caller's own writes", "I17", trigger=RACING)
@@ -58,7 +58,7 @@ def missing_value_matches(patcher: Patcher) -> None:
 )
 def unknown_outcome_reported_as_failed_condition(patcher: Patcher) -> None:
     """A conflict counts as a failed condition although an earlier attempt may have been applied."""
-    patcher.set(conditional, "_is_stored", lambda op: isinstance(response_of(op), m.PutOk))
+    forget_earlier_attempts(patcher, conditional)
 
 
 @bug("I17: a resent write does not undo a delete", "I17", trigger=RESENDING, rare=True)

@@ -1,11 +1,17 @@
-"""Helpers for injected bugs that change what a put does to its row."""
+"""Helpers for injected bugs that change what becomes of a put."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import ModuleType
+from typing import Any
 
 from msgspec.structs import replace
 
+from dynamo.client.calls import rounds
+from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.rounds import Policy
+from dynamo.client.protocol.op import Op
 from dynamo.core.coordinator import batches, writes
 from dynamo.core.coordinator.put_decision import BucketRules, Decision, Row, Store, decide
 from dynamo.core.values import dvv
@@ -41,3 +47,16 @@ def replace_whole_row(patcher: Patcher, is_selected: Callable[[Intent], bool]) -
         return decide(row, intent, context, bucket)
 
     decide_with(patcher, wrongly)
+
+
+def forget_earlier_attempts(patcher: Patcher, module: ModuleType) -> None:
+    """Make the policies of a module take CONFLICT as proof that no attempt was stored."""
+
+    def send(calls: Any, op: Op, contexts: Any, policy: Policy = lambda op: None) -> Flow[Op]:
+        def forgetful(last: Op) -> Op | None:
+            last.uncertain = False
+            return policy(last)
+
+        return rounds.send(calls, op, contexts, forgetful)
+
+    patcher.set(module, "send", send)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo.client.calls import modifying, overwrite, write_back, writing
+from dynamo.client.calls import modifying, overwrite, rounds, write_back, writing
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.queues import Queues
 from dynamo.core.base import messages as m
@@ -12,7 +12,7 @@ from dynamo.core.cluster.ringtime import RingTime
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.intents import Action
-from dynamo.sim.bugs.decisions import replace_whole_row
+from dynamo.sim.bugs.decisions import forget_earlier_attempts, replace_whole_row
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import UNDER_REPLICATED, crashing, scenario_with
 
@@ -60,10 +60,9 @@ def changed_though_it_was_not_the_same(patcher: Patcher) -> None:
 @bug("D5: one put, one id", "I4", trigger=crashing(weights={"auto": 1}), rare=True)
 def each_round_another_put(patcher: Patcher) -> None:
     """A put that encounters unseen values continues under a new id."""
-    real = overwrite.next_round
 
-    def next_round(op: Op, context: bytes, mode: int, flags: int) -> Op:
-        following = real(op, context, mode, flags)
+    def next_round(op: Op, action: Action, context: bytes, flags: int) -> Op:
+        following = rounds.next_round(op, action, context, flags)
         following.put_id = b""
         return following
 
@@ -75,15 +74,7 @@ def each_round_another_put(patcher: Patcher) -> None:
 @bug("D5: a change counts once", "I7", trigger=crashing(weights={"extend": 1}), rare=True)
 def changed_anew_though_it_may_be_stored(patcher: Patcher) -> None:
     """`modify` reapplies its function to a value that may already include the change."""
-    real = modifying._sent
-
-    def sent(calls: Any, op: Op, contexts: Any) -> Any:
-        answer = yield from real(calls, op, contexts)
-        if isinstance(answer, m.Conflict):
-            op.uncertain = False
-        return answer
-
-    patcher.set(modifying, "_sent", sent)
+    forget_earlier_attempts(patcher, modifying)
 
 
 @bug("D4", "I1", "I6", trigger=UNREAD)
@@ -124,22 +115,22 @@ def turn_handed_on_with_siblings(patcher: Patcher) -> None:
 @bug("D4", "I35", trigger=MERGING, profile="swarm")
 def rejected_write_back_counts_as_read(patcher: Patcher) -> None:
     """After a rejected write-back, the caller's next put replaces the values in the CONFLICT."""
-    real = writing.record_unknown_outcome
+    real = rounds.record_unknown_outcome
 
     def record(calls: Any, op: Op, contexts: Any) -> None:
-        if isinstance(op.response, m.Conflict):
+        if isinstance(op.response, m.Conflict) and op.params.stamp_ms:
             contexts.put(op.key, op.response.context, True)
         real(calls, op, contexts)
 
-    patcher.set(writing, "record_unknown_outcome", record)
+    patcher.set(rounds, "record_unknown_outcome", record)
 
 
 @bug("D4", "I35", trigger=MERGING, rare=True)
 def write_back_replaces_newer_values(patcher: Patcher) -> None:
     """A rejected write-back is repeated with the context of the CONFLICT."""
 
-    def next_round(op: Op, context: bytes, mode: int, flags: int) -> Op:
-        return overwrite.next_round(op, op.response.context, mode, flags)
+    def next_round(op: Op, action: Action, context: bytes, flags: int) -> Op:
+        return rounds.next_round(op, action, op.response.context, flags)
 
     patcher.set(write_back, "next_round", next_round)
 

@@ -16,6 +16,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values import web_session
 from dynamo.core.values.edits import Increment, SessionChange, pack_integer
+from dynamo.core.values.intents import Action
 from dynamo.core.values.web_session import GRACE_MS, Field, Record
 from dynamo.sim.checkers.edits import INTEGER_PREFIX, INTEGER_SUFFIX, PREFIX, edit_checker
 from dynamo.sim.checkers.history import OK
@@ -49,8 +50,8 @@ def increment(client: SimClient) -> Lane:
         except EditRejected:
             checker.unknown.remove(change.delta)
             zero = pack_integer(INTEGER_PREFIX, INTEGER_SUFFIX, 0) or b""
-            params = calls.put_params(payload=zero, flags=m.IF_SAME)
-            yield calls.put_op(key, calls.deadline_ms(), params, b"", m.AUTO)
+            params = calls.put_params(payload=zero)
+            yield calls.put_op(key, calls.deadline_ms(), params, b"", Action.IF_SAME)
 
     try:
         yield from run_flow(client, flow())

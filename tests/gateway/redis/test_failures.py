@@ -100,17 +100,18 @@ def test_only_idempotent_updates_are_repeated_after_a_resent_put_has_met_a_confl
 @pytest.fixture
 def concurrent_write(monkeypatch):
     """Let another coordinator accept a write between a command's check and its own write."""
-    original = conditional.put_if_same
+    original = conditional.write_if
 
-    def put_beside_another(calls, target, payload, context, ticket):
-        monkeypatch.setattr(conditional, "put_if_same", original)
-        for params in (calls.put_params(payload=b"\x021"), target.params):
-            op = calls.put_op(target.full, target.until, params, context)
-            op.ticket = ticket if params is target.params else None
+    def put_beside_another(calls, target, decide):
+        monkeypatch.setattr(conditional, "write_if", original)
+        read = calls.get_op(target.full, target.until)
+        yield read
+        for params in (calls.put_params(payload=b"\x021"), decide(read.response)):
+            op = calls.put_op(target.full, target.until, params, read.response.context)
             yield op
         return op
 
-    monkeypatch.setattr(conditional, "put_if_same", put_beside_another)
+    monkeypatch.setattr(conditional, "write_if", put_beside_another)
 
 
 @pytest.mark.parametrize("command", ["INCR", "GETDEL"])
