@@ -186,8 +186,9 @@ class FakeStore:
             if intent.action is Action.UPDATE:  # no other replica can renew an expired state
                 context = merge_contexts(context, dvv.context_of(row.clock))
             value = builder.build(value, _ACTOR, context.get(_ACTOR, 0) + 1)
-        clock = self._rows[key] = _put(row.clock, context, value)
-        self._applied[put_id] = None
+        clock = _put(row.clock, context, value)
+        clock = self._rows[key] = dvv.drop_superseded(clock, request.replaces)
+        self._applied |= dict.fromkeys([put_id, *request.replaces])
         self.written.append(key)
         response = self._stored(key, clock, request.w, context, put_id, wall_ms)
         return replace(response, values=response_values([value])) if flags & m.EDIT else response

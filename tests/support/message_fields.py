@@ -21,5 +21,5 @@ def changed(struct: Any, name: str) -> Any:
         other = 2 if value != 2 else 3  # 1 can be the same as the default
         other = value ^ other if name == "flags" else other
     else:
-        other = value + {bytes: b"x", str: "x"}[type(value)]
+        other = value + {bytes: b"x", str: "x", tuple: (b"x" * 16,)}[type(value)]
     return replace(struct, **{name: other})

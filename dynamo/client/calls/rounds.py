@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.causality.context_cache import ContextCache
+from dynamo.client.causality.uncertain_puts import UncertainPut
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
@@ -71,7 +72,15 @@ def _stop(calls: CallContext, op: Op, contexts: ContextCache) -> Flow[None]:
 def record_unknown_outcome(calls: CallContext, op: Op, contexts: ContextCache) -> None:
     """Let the caller's next write replace an unacknowledged put, in case it has been stored."""
     if op.maybe_applied:
-        calls.callers.shared.record_unknown_outcome(op.key, contexts, op.params.payload, op.put_id)
+        basis = b"" if m.is_plain_overwrite(op.flags) else op.context
+        put = UncertainPut(op.put_id, contexts.scope(), False, basis, op.ended_ms)
+        calls.callers.shared.uncertain.record(op.key, put)
+
+
+def record_uncovered(calls: CallContext, op: Op, contexts: ContextCache) -> None:
+    """Let the caller's next write replace an acknowledged put that no context wholly covers."""
+    put = UncertainPut(op.put_id, contexts.caller, True, b"", op.ended_ms)
+    calls.callers.shared.uncertain.record(op.key, put)
 
 
 def is_last_round(op: Op, began_ms: int) -> bool:

@@ -17,10 +17,7 @@ next write would become a sibling of the previous one. Overlapping puts are kept
 each request or session, and together for the threads and tasks that use the same other one's read.
 
 Unknown outcomes. A put that got no response may have been stored, and none of the caller's contexts
-covers it. Its id is remembered. If the only siblings of the next acknowledged put are such
-puts, that put is repeated to replace them. A request or session never replaces another caller's
-value this way, because that caller may have repeated its put successfully in another process.
-The second copy of an acknowledged put is replaced in the same way (see `resent_puts`).
+covers it. The next put replaces it by its id (see `uncertain_puts`).
 
 Partial contexts. A read that only fallback nodes served says nothing about the replicas' versions.
 A delete with its context would leave them in place, so it counts as a delete without a read.
@@ -40,14 +37,13 @@ from msgspec.structs import replace
 
 from dynamo.client.causality.archive import Archive
 from dynamo.client.causality.own_puts import OwnPuts
-from dynamo.client.causality.resent_puts import ResentPuts, Sibling
+from dynamo.client.causality.uncertain_puts import UncertainPuts
 
 KEYS_MAX = 10_000  # per cache; older reads move to the archive
 SHARED = 0  # the caller number under which `SharedContexts` archives its keys
 # The source of a thread's or task's entry: its own read, the read of a task that it has awaited or
 # created, or the shared entry, which may have no read.
 OWN, AWAITED, CREATED, BORROWED = range(4)
-UNKNOWN_KEYS_MAX, UNKNOWN_PUTS_MAX, UNKNOWN_BYTES_MAX = 100, 8, 64 << 10
 
 # A process-wide sequence that orders the starts and ends of calls, and numbers the callers. All its
 # numbers pack into the same size, so what an archive evicts does not depend on earlier calls.
@@ -237,7 +233,7 @@ _UNKNOWN_KEY = SharedKeyState()
 
 
 class SharedContexts:
-    """The contexts shared by one client's threads and tasks, and its unresolved puts."""
+    """The contexts shared by one client's threads and tasks, and its uncertain puts."""
 
     __slots__ = (
         "_is_evicting",
@@ -251,21 +247,17 @@ class SharedContexts:
         "overflowed",
         "partial",
         "put_ended",
-        "resent",
-        "unknown_outcomes",
+        "uncertain",
     )
 
     def __init__(self, lock: AbstractContextManager[Any], limit: int = KEYS_MAX) -> None:
         self._keys: OrderedDict[bytes, SharedKeyState] = OrderedDict()
-        # Full key -> the scope, id and payload of each put that may have been stored.
-        self.unknown_outcomes: OrderedDict[bytes, tuple[tuple[int, bytes, bytes], ...]]
-        self.unknown_outcomes = OrderedDict()
         self._is_evicting = False  # a key may be in neither the cache nor the archive
         self.partial: OrderedDict[bytes, None] = OrderedDict()  # contexts; each names its key
         self.limit = limit  # also for the cache of each thread, task and request
         self._lock = lock
         self.archive = Archive(lock)
-        self.resent = ResentPuts(lock)
+        self.uncertain = UncertainPuts(lock)
         self.last_bulk_calls: dict[bytes, Any] = {}  # by bucket; see `calls.pacing`
         self.is_shared = False  # whether any caller has used a key that another one had read
         self.put_ended = 0  # of the latest put; a read that began later overlaps no put
@@ -332,28 +324,3 @@ class SharedContexts:
         if self.partial:
             with self._lock:
                 self.partial.pop(context, None)
-
-    def record_unknown_outcome(
-        self, key: bytes, caller: ContextCache, payload: bytes, put_id: bytes
-    ) -> None:
-        """Remember a put whose outcome is unknown."""
-        if len(payload) > UNKNOWN_BYTES_MAX:
-            return
-        with self._lock:
-            outcomes = (*self.unknown_outcomes.get(key, ()), (caller.scope(), put_id, payload))
-            self.unknown_outcomes[key] = outcomes[-UNKNOWN_PUTS_MAX:]
-            while len(self.unknown_outcomes) > UNKNOWN_KEYS_MAX:
-                self.unknown_outcomes.popitem(last=False)
-
-    def clear_unknown_outcomes(self, key: bytes) -> None:
-        """Forget the key's unknown outcomes, after an acknowledged put that has no siblings."""
-        with self._lock:
-            self.unknown_outcomes.pop(key, None)
-
-    def are_own(self, key: bytes, caller: ContextCache, values: list[Sibling]) -> bool:
-        """Return whether each value is a different one of this caller's unknown outcomes."""
-        others = values[:]
-        for scope, put_id, payload in self.unknown_outcomes.get(key, ()):
-            if (own := Sibling(payload, put_id)) in others and scope == caller.scope():
-                others.remove(own)
-        return not others

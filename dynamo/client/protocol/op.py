@@ -269,10 +269,11 @@ class Op:
         )
         # CPython passes any further keyword through a dict, which doubles the time.
         put.omit = params.omit
-        if params.expires_ms or params.stamp_ms or params.reservation:
+        if params.expires_ms or params.stamp_ms or params.reservation or params.replaces:
             put.expires_ms = params.expires_ms
             put.stamp_ms = params.stamp_ms
             put.reservation = params.reservation
+            put.replaces = params.replaces
         return put
 
     def withdraw_attempts(self) -> None:

@@ -55,6 +55,7 @@ class PutParams(Params, frozen=True):
     reservation: int = 0
     sites: int = m.DEFAULT
     omit: int = m.OMIT_REPEATED
+    replaces: tuple[bytes, ...] = ()
 
     def with_flags(self, flags: int) -> PutParams:
         """Return a copy that also has these flags."""

@@ -31,6 +31,7 @@ OWN_FIELDS = (
     "put_id",
     "value",
     "omit",
+    "replaces",
 )
 OPTION_FIELDS = ("mode", "flags", "w", "ttl_ms", "expires_ms", "routing")
 

@@ -73,11 +73,14 @@ class LocalCopy:
             self._turn.wall_ms,
             update=op.update,
             separate_actor=op.intent.action is not Action.ADD_SIBLING,
+            replaces=op.request.replaces,
         )
 
     def store_row(self, op: PutOperation, record: bytes, clock: dvv.Clock) -> StoredPut:
         """Like `store_put`, but never as a hint."""
-        return self._replica.put(
+        replaces = op.request.replaces
+        self._replica.ids.remember_all(replaces, op.partition, op.storage_key)
+        new, obj, actor, n, superseded = self._replica.put(
             op.partition,
             op.storage_key,
             record,
@@ -87,6 +90,7 @@ class LocalCopy:
             update=op.update,
             separate_actor=op.intent.action is not Action.ADD_SIBLING,
         )
+        return new, obj, actor, n, superseded + [x for x in replaces if x not in superseded]
 
     def store_own_hint(self, op: PutOperation, hint_target: str) -> None:
         """Store a hint that refers to the local row, when no fallback node is available."""

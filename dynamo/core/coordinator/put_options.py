@@ -25,6 +25,7 @@ class PutOptions(msgspec.Struct, frozen=True, gc=False):
     w: int
     pw: int
     sites: int  # 0 for only the local site
+    replaces: tuple[bytes, ...] = ()
 
     def is_satisfied_by(self, other: PutOptions) -> bool:
         """Whether this put may count as overwritten by `other`, and share its outcome (C6).
@@ -41,5 +42,10 @@ def options_of(request: m.Put) -> PutOptions:
     """Return the options of a put, which have not been validated."""
     sites = 0 if request.sites == 1 else request.sites
     return PutOptions(
-        mode=request.mode, flags=request.flags, w=request.w, pw=request.pw, sites=sites
+        mode=request.mode,
+        flags=request.flags,
+        w=request.w,
+        pw=request.pw,
+        sites=sites,
+        replaces=request.replaces,
     )

@@ -176,6 +176,7 @@ class Hints:
         wall_ms: int,
         update: dvv.ValueBuilder | None = None,
         separate_actor: bool = False,
+        replaces: tuple[bytes, ...] = (),
     ) -> StoredPut:
         """Store a client's write as a hint for all replicas, using a hint-space actor (D3)."""
         hint_targets, since, stored, before = self._resolved_row(storage_key, wall_ms)
@@ -183,7 +184,8 @@ class Hints:
         new, actor, n = self._replica.assign_dot(
             HINT_PARTITION, clock, context, value, update, separate_actor
         )
-        superseded = self._replica.remember_superseded(storage_key, clock, new)
+        superseded = [*self._replica.remember_superseded(storage_key, clock, new), *replaces]
+        self._replica.ids.remember_all(replaces, partition_of_storage_key(storage_key), storage_key)
         for hint_target in owners:
             hint_targets = with_hint_target(hint_targets, hint_target)
         obj = dvv.encode(new)

@@ -20,6 +20,7 @@ from dynamo.client.causality.context_cache import (
     SharedKeyState,
 )
 from dynamo.client.causality.scopes import request
+from dynamo.client.causality.uncertain_puts import UncertainPuts
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.queues import Queues
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
@@ -72,13 +73,13 @@ def overflowed_read_forgotten(patcher: Patcher) -> None:
 
 
 @bug("only a caller's own failed puts are replaced unread", "I35", trigger=swarm)
-def siblings_taken_for_own_puts(patcher: Patcher) -> None:
-    """After a put with an unknown outcome, the next put replaces every sibling."""
+def puts_of_other_callers_named(patcher: Patcher) -> None:
+    """A put replaces the uncertain puts of every request and thread of its client."""
 
-    def are_own(self: SharedContexts, key: bytes, *rest: Any) -> bool:
-        return key in self.unknown_outcomes
+    def ids(self: UncertainPuts, key: bytes, *rest: Any) -> tuple[bytes, ...]:
+        return tuple(put.put_id for put in self.by_key.get(key, ()))
 
-    patcher.set(SharedContexts, "are_own", are_own)
+    patcher.set(UncertainPuts, "ids", ids)
 
 
 @bug("Terry et al.: read your writes", "I6", trigger=swarm)

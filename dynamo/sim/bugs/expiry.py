@@ -10,7 +10,7 @@ from dynamo.client.calls.responses import Expiry
 from dynamo.client.protocol.op import Relayable
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ringtime import RingTime
-from dynamo.core.coordinator import put_decision, writes
+from dynamo.core.coordinator import put_decision
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.retired_actors import UNKNOWN, RetiredActors
 from dynamo.core.values import dvv, web_session
@@ -81,7 +81,7 @@ def expiring_values_unreadable(patcher: Patcher) -> None:
 @bug("I36: a value is absent after its expiry", "I36", "I20", trigger=EXPIRING, profile="swarm")
 def ttl_ignored(patcher: Patcher) -> None:
     """A put with a TTL stores a value that never expires."""
-    patcher.set(writes, "with_expiry", lambda value, *_: (*value[:3], 0, value[dvv.PAYLOAD]))
+    patcher.set(put_decision, "with_expiry", lambda value, *_: (*value[:3], 0, value[dvv.PAYLOAD]))
 
 
 @bug("L3: one wrong clock loses nothing", *UNREADABLE, trigger=SLOW_CLOCK, profile="swarm")

@@ -10,14 +10,13 @@ from msgspec import structs
 from dynamo.client.calls import write_back, writing
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.causality.caller_contexts import CallerContexts
-from dynamo.client.causality.context_cache import ContextCache, SharedContexts
 from dynamo.client.causality.own_puts import OwnPuts
-from dynamo.client.causality.resent_puts import Sibling
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator import put_decision
 from dynamo.core.coordinator.visibility import Visibility
+from dynamo.core.coordinator.writes import Writes
 from dynamo.core.values import expiry
 from dynamo.core.values.intents import Action
 from dynamo.core.values.last_write_wins import TimestampIncrements
@@ -84,21 +83,15 @@ def last_attempt_of_modify_wins(patcher: Patcher) -> None:
     decide_as(patcher, Action.REWRITE, Action.REPLACE)
 
 
-@bug(
-    "0.9.0: two changes from 5 to 6 left one 6",
-    "I35",
-    trigger=scenario_with(weights={"retry": 1}, load_ms=500),
-)
-def equal_value_taken_for_own_put(patcher: Patcher) -> None:
-    """A put with an unknown outcome lets its caller replace any sibling with the same bytes."""
+@bug("D5", "I4", "I3", "I6", trigger=scenario_with(weights={"retry": 1}, load_ms=500))
+def named_puts_ignored(patcher: Patcher) -> None:
+    """A node does not supersede the puts that a put names by their ids."""
+    real = Writes._create_operation
 
-    def are_own(
-        self: SharedContexts, key: bytes, caller: ContextCache, values: list[Sibling]
-    ) -> bool:
-        own = [payload for *_, payload in self.unknown_outcomes.get(key, ())]
-        return all(value.payload in own for value in values)
+    def operation(self: Writes, client: Any, request: m.Put, *rest: Any) -> Any:
+        return real(self, client, structs.replace(request, replaces=()), *rest)
 
-    patcher.set(SharedContexts, "are_own", are_own)
+    patcher.set(Writes, "_create_operation", operation)
 
 
 @bug("0.9.0: a value outlived its TTL", "I20", "I36", trigger=STALLED_REWRITES)

@@ -78,12 +78,12 @@ class Write:
         "key",
         "last_round_ms",
         "lifetime",
+        "named",
         "opaque",
         "overwriters",
         "past",
         "payload",
         "plain",
-        "repeats",
         "requests",
         "scope",
         "source",
@@ -122,13 +122,15 @@ class Write:
         self.unread = False  # written without reading the siblings, which may remain
         self.kept = False  # some disk has committed it
         self.change = ""  # the first write of the `modify` call that it is an attempt of
-        self.repeats = ""  # the write whose value it stores again, under a new label
+        self.named: Seen = 0  # the part of `past` that it replaces by their put ids
         self.plain = False  # its application overwrote the key without reading it
         self.overwriters: tuple[Write, ...] = ()  # one of these was stored in its place (I23)
         self.requests = 0  # sent by its client, in all rounds
         self.last_round_ms = -1  # when it last continued with the context of a conflict
         self.attempts = 1
-        self.anew = False  # it got two dots in one attempt, though no disk lost it (`DotChecker`)
+        # Only its id may supersede it: a put has named it, or it got two dots in one attempt though
+        # no disk lost it (`DotChecker`).
+        self.anew = False
 
     def __repr__(self) -> str:
         what = "delete" if self.delete else "put"

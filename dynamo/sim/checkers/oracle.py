@@ -79,7 +79,7 @@ Violations are reported under these ids, each checked in whole or in part:
   I34  end      expired rows and hints lose their payloads while a member is down
   I35  whole    a put is based on its caller's last read or write, joins exactly the overlapping
                 puts, and is plain only without a read (`read_model`); a write-back replaces only
-                what it merges, and a repetition only its caller's uncertain puts (`calls`); one
+                what it merges, and a put names only its caller's uncertain puts (`calls`); one
                 writer's successive plain puts leave one value (`scripts`)
   I36  whole    a value is not returned after its expiry, nor released or purged before it. Until
                 then, I1, I6, I18 and I19 apply to it (`expiry`). A `touch` does not revive it
@@ -313,7 +313,17 @@ class Oracle:
         if doubtful:  # one of the rounds was stored, but it is unknown which
             history.perhaps |= covers ^ write.past
             covers &= write.past
-        write.past = covers
+        write.past = covers | write.named
+
+    def name(self, write: Write, other: Write) -> None:
+        """Record that a write replaces another by its id, as it would a second dot of a put.
+
+        What that one has replaced is gone only if it was stored first.
+        """
+        other.anew = True
+        write.named |= other.bit
+        write.past |= other.bit
+        self._keys[write.key].perhaps |= other.past & ~write.past
 
     def _may_be_superseded_copy(self, uid: str) -> bool:
         """Whether a value may be the second dot of a superseded put, which nodes discard (D5)."""
@@ -598,9 +608,8 @@ class Oracle:
     def set_read(self, key: bytes, elements: Iterable[str], begun_ms: int, now_ms: int) -> None:
         """Check a strict or final read of a set that its clients merge (I8)."""
         present = dict.fromkeys(elements)
-        found = {*present, *(self.writes[uid].repeats for uid in present if uid in self.writes)}
         for write in self.of(key).writes:
-            if write.status == OK and write.ended_ms < begun_ms and write.uid not in found:
+            if write.status == OK and write.ended_ms < begun_ms and write.uid not in present:
                 text = f"the element of {write} is missing at {now_ms}"
                 self.accuse("I8", key, text, unless=self.loss_exemption(write))
         tries: dict[str, str] = {}

@@ -182,42 +182,31 @@ class ObservedCall(SimulatedBucket):
             self._next_round(progress.refused, op)
             progress.refused = None
             return None
-        is_repetition = last is not None and self._is_repetition(op, last)
         write = self.begin_write(op)
-        self._note_times(op, write, last, is_repetition)
+        self._note_times(op, write)
+        if op.params.replaces:
+            self._check_named_puts(op, write)
         op.waiter = write.uid
         self.writes.append(write)
         self.process.authors[write.uid] = self.caller.identity
         if progress.first_put is None:
             progress.first_put = op
             self._check_basis(op, write)
-        elif last is not None and is_repetition:
-            self._check_repetition(last, write)
         elif last is not None and self.is_get:
             self._check_merged_again(op, write, last)
         return None
 
-    def _is_repetition(self, op: Op, last: Op) -> bool:
-        """Whether a put with a context is sent again, to replace the siblings that it has left."""
-        if type(last.response) is not m.PutOk:
-            return False
-        if self.is_read:  # only `resolve` repeats its put
-            return bool(last.params.payload == op.params.payload)
-        return (self.progress[op.key].first_put or last).mode == m.CAUSAL
-
-    def _note_times(self, op: Op, write: Write, last: Op | None, is_repetition: bool) -> None:
+    def _note_times(self, op: Op, write: Write) -> None:
         """Record a put's lifetime, and the times that it must take from the values it has read."""
         oracle, progress = self._client.oracle, self.progress[op.key]
         read = [] if write.delete else read_values(oracle, progress.values.get(op.context, []))
-        if last is not None and is_repetition:
-            read = [value for value in read if value.write.uid == last.waiter][:1]
-        elif self.is_get:
+        if self.is_get:
             read = [value for value in read if value.write.uid in progress.decoded]
         write.is_touch = self.is_touch and not write.delete
         is_last_merge = self.is_read and self._has_stored(op.key)
-        if self.is_get or self.is_touch or is_repetition or is_last_merge:
+        if self.is_get or self.is_touch or is_last_merge:
             write.written_ms_max = max((value.written_ms for value in read), default=0)
-        kept: list[ReadValue] = read if self.is_read or is_repetition else []
+        kept: list[ReadValue] = read if self.is_read else []
         write.expires_ms = kept_expiry_ms(kept)
         oracle.note_ttl(write, op.params.ttl_ms, op.flags, [value.write for value in kept])
 
@@ -280,18 +269,24 @@ class ObservedCall(SimulatedBucket):
             world.mark("put with plain_writes")
         return self.process.model.fault(self.caller.identity, op, ignores_reads)
 
-    def _check_repetition(self, last: Op, write: Write) -> None:
-        """Check that a put is repeated only to replace its caller's own uncertain writes."""
-        oracle = self._client.oracle
-        self._client.world.mark("put repeated to replace its own siblings")
-        write.repeats = last.waiter
-        for other in self.listed_writes(last.response):
-            if other in self.writes:
-                continue
+    def _check_named_puts(self, op: Op, write: Write) -> None:
+        """Check that a put names only its caller's uncertain puts, and let it replace them."""
+        world, oracle, caller = self._client.world, self._client.oracle, self.caller.identity
+        world.mark("put names an uncertain put")
+        for put_id in op.params.replaces:
+            other = oracle.writes[world.uids[put_id]]
             author = self.process.authors.get(other.uid)
-            is_uncertain = other.status == INFO or other.attempts > 1 or other.requests > 1
-            if author is None or author.scope != self.caller.identity.scope or not is_uncertain:
-                oracle.accuse("I35", last.key, f"{write} replaces {other}, which was not read")
+            if other.status == OK:
+                is_own = author == caller and op.mode == m.CAUSAL and self.is_automatic
+            else:
+                is_own = author is not None and author.scope == caller.scope
+            if not is_own or other.key != op.key or other.status not in (OK, INFO):
+                oracle.accuse("I35", op.key, f"{write} replaces {other}, which was not read")
+            elif other.status == INFO and not (other.plain or write.opaque):
+                for unread in oracle.missing(op.key, other.past & ~other.named, write.past):
+                    text = f"{write} replaces {other}, but has not read {unread}"
+                    oracle.accuse("I35", op.key, text)
+            oracle.name(write, other)
 
     def _check_merged_again(self, op: Op, write: Write, rejected: Op) -> None:
         """Check that a write-back omits only values that other writes have replaced."""

@@ -45,7 +45,7 @@ class UnlabelledCall(OpaqueCall):
         return write
 
     def replaced_by(self, op: Op) -> Seen:
-        """Only a repetition has a context, which is that of the first put's response."""
+        """Only the second put of a call has a context, which is that of the first's response."""
         if not op.context:
             return 0
         return bits_of(self.listed_writes(self.ops[0].response))
