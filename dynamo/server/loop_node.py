@@ -6,6 +6,7 @@ from collections import Counter
 from typing import Any, Protocol
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.frames import DelayEstimator
 from dynamo.core.base.messages import (
     Message,
 )
@@ -23,6 +24,7 @@ class LoopNode(Protocol):
     cluster: ClusterState
     detector: FailureDetector
     events: list[tuple[Any, ...]]
+    peer_clocks: DelayEstimator
     replies: Replies
     stats: Counter[str]
     step_times: StepTimes

@@ -78,7 +78,7 @@ class Network:
                     self.engine.unsent(self.now, address, messages)
                     continue
                 self.frames += 1
-                self._serve(address, self.engine.frame(self.now, messages))
+                self._serve(address, self.engine.frame(self.now, address, messages))
 
     def _serve(self, address: str, frame: bytes) -> None:
         ring, tag = self.rings[address], frames.frame_tag(frame)

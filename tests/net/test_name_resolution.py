@@ -9,7 +9,6 @@ import asyncio
 import os
 import random
 import socket
-import sys
 import threading
 import time
 from collections import Counter
@@ -30,7 +29,6 @@ from dynamo.cli.main import main
 from dynamo.client.drivers import sockets
 from dynamo.client.protocol.engine import Engine
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import Member
 from dynamo.net import resolver as names
@@ -596,24 +594,6 @@ def test_admin_requests_skip_slow_and_unknown_names(resolver: Resolver) -> None:
         began_s = time.monotonic()
         assert AdminTransport().ring({"typo": Address("n4.test", 7001)}, 5.0) == {}
         assert time.monotonic() - began_s < 4.0, "nobody waits for a host that does not exist"
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="the limit is set only on Linux")
-def test_only_clients_stop_retransmitting_and_they_do_so_before_put_ids_expire() -> None:
-    """Between nodes, TCP_MAXRT would disconnect a paused peer, as if it were gone."""
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    closed = closed_port("127.0.0.1")
-    client = open_sockets(f"127.0.0.1:{closed.getsockname()[1]}")
-    try:
-        sockets = [*client._sockets.values()]
-        sockets.append(NodeSockets._socket(cast(Any, SimpleNamespace(_context=context)), zmq.PUSH))
-        of_client, of_node = (made.get(zmq.TCP_MAXRT) for made in sockets)
-        assert of_node <= 0
-        assert Config().timeout_ms_max <= of_client < Config().id_memory_ms
-    finally:
-        client.close()
-        closed.close()
-        context.destroy(linger=0)
 
 
 # --- the first URL --------------------------------------------------------------------------------

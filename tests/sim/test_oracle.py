@@ -348,16 +348,6 @@ def test_retried_put_may_be_back_at_rest_only_if_its_id_was_lost(delete, number,
     assert history.oracle.exemptions == ({"resent_put": 1} if is_excused else {})
 
 
-@pytest.mark.parametrize(("is_resent", "expected"), [(True, []), (False, ["I3"])])
-def test_late_first_request_may_be_back_at_rest_only_if_it_was_resent(is_resent, expected):
-    history = History()
-    history.put("b1", history.put("a1"), delete=True)
-    if is_resent:
-        history.retried("a1")
-    history.oracle.late_first_requests.add("a1")
-    assert history.rest("a1", held=("b1",)) == expected
-
-
 def test_exemption_counts_only_if_it_excuses_a_violation():
     for shown, exemptions in ((["a1"], {}), ([], {"low_w": 1})):
         history = History()
@@ -611,17 +601,6 @@ def test_missing_acknowledged_set_element_is_reported():
     history.oracle.set_read(K, ["a1"], history.now_ms + 1, history.now_ms)
     assert history.numbers() == []
     history.oracle.set_read(K, ["b1"], history.now_ms + 1, history.now_ms)
-    assert history.numbers() == ["I8"]
-
-
-def test_a_repeated_put_has_the_set_element_of_the_first():
-    history = History()
-    history.put("a1")
-    history.put("a2")
-    history.oracle.writes["a2"].repeats = "a1"
-    history.oracle.set_read(K, ["a2"], history.now_ms + 1, history.now_ms)
-    assert history.numbers() == []
-    history.oracle.set_read(K, ["a1"], history.now_ms + 1, history.now_ms)
     assert history.numbers() == ["I8"]
 
 

@@ -141,21 +141,18 @@ def test_a_switch_may_be_lost_if_only_a_minority_of_the_remaining_site_voted_for
     assert numbers(world) == expected
 
 
-@pytest.mark.parametrize(
-    ("delays_ms", "expected"), [([20_001], {"a1"}), ([20_000], set()), ([1, 20_001], set())]
-)
-def test_a_put_is_late_only_if_no_frame_of_its_client_reached_the_node_sooner(
-    delays_ms: list[int], expected: set[str]
+@pytest.mark.parametrize(("delay_ms", "expected"), [(8_500, []), (8_501, ["I41"])])
+def test_a_node_must_not_accept_a_put_long_after_its_timeout(
+    delay_ms: int, expected: list[str]
 ) -> None:
     network = Network(random.Random(1), NetworkConditions())
     config = dataclasses.replace(CONFIG, timeout_ms_max=10_000)
     world = World(1, ["n1", "n2", "n3"], config, network, Oracle())
-    put = m.Put(9, 0, KEY, 1, 0, m.BLIND, b"", bytes(16), 0, 0, 0, m.SLOPPY, 0, b"")
+    put = m.Put(9, 1_000, KEY, 1, 0, m.BLIND, b"", bytes(16), 0, 0, 0, m.SLOPPY, 0, b"")
     world.watch_put("c0", world.oracle.begin_write(KEY, "a1", 0, world.now_ms), put)
-    for delay_ms in delays_ms:
-        world.acks.note_delay("c0", world.hosts["n1"], delay_ms)
+    world.run_until(world.now_ms + delay_ms)
     world.acks.note_received("c0", world.hosts["n1"], put)
-    assert world.oracle.late_first_requests == expected
+    assert [violation.number for violation in world.oracle.violations] == expected
 
 
 @pytest.mark.parametrize(("has_departed", "expected"), [(True, []), (False, ["I11"])])

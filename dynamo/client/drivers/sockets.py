@@ -28,8 +28,6 @@ ZeroMQ behaviour that shapes this module:
   * TCP keepalive misses a dead host while data is unacknowledged, and a proxy can keep a dead
     connection open, so a socket that gets no responses is replaced too. ZeroMQ heartbeats can abort
     the application if a connection breaks with unread frames (libzmq#4364).
-  * The kernel retransmits for minutes, and a node cannot tell the age of a client's first frame. A
-    put could then arrive after a later delete has been purged. TCP_MAXRT discards it in time.
   * LINGER is 0, so unsent frames never delay exit.
   * ZeroMQ resolves host names in its only I/O thread, where slow DNS would stall every client. It
     is given IP addresses instead (see `resolver`). Names are resolved again while disconnected, and
@@ -46,8 +44,6 @@ ZeroMQ behaviour that shapes this module:
 from __future__ import annotations
 
 import logging
-import os
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
@@ -64,7 +60,7 @@ from dynamo.client.missing_key import KEY_REQUIRED
 from dynamo.client.origin import ForkCounter
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.outcomes import NO_SOCKET
-from dynamo.core.base.frames import decode_frame, encode_frame
+from dynamo.core.base.frames import decode_frame
 from dynamo.core.base.messages import TO_CLIENT, Malformed, Message
 from dynamo.net.key_files import ClientKey, SecretFileError, read_client_key
 from dynamo.net.resolver import Lookup, is_name, shared_resolver
@@ -79,9 +75,6 @@ FRAMES_MAX = 4_096
 MESSAGE_BYTES_MAX = 512 << 20
 SOCKETS_MAX = 16_384  # across all clients in a process
 RENEW_MS = 5_000  # a socket without a connection or responses for this long is replaced
-# By default, nodes remember the id of a replaced put twice as long. Other systems keep their own
-# limit, because ZeroMQ never connects if the option is rejected.
-RETRANSMIT_MS_MAX = 10_000 if sys.platform == "linux" else 0
 LOOK_MS = 500
 SEARCH_MS = 1_000  # maximum age of a DNS result or connection diagnosis
 KNOCK_MS = 50  # time without a connection before the cause is diagnosed
@@ -167,7 +160,6 @@ class Sockets:
         self._look_ms = 0  # when to check next for sockets to replace
         self._up: dict[str, int] = {}  # connected address -> since when
         self._down: dict[str, int] = {}  # disconnected address -> since when
-        self._is_unused = True
         self._ring: object = None  # the ring that the sockets were opened for
         self._leaving: dict[str, None] = {}  # former members, closed once they are idle
 
@@ -182,7 +174,7 @@ class Sockets:
                     socket = self._sockets.get(address) or self._open(address)
                     if address not in self._up and not _option(socket, _EVENTS) & _OUT:
                         raise zmq.Again
-                    _send(socket, engine.frame(now, messages), _DONTWAIT)
+                    _send(socket, engine.frame(now, address, messages), _DONTWAIT)
                 except zmq.ZMQError as error:
                     self._on_send_failed(now, address, messages, error)
             for address, _ in frames:
@@ -217,11 +209,9 @@ class Sockets:
         for node in single.nodes:
             is_usual = is_usual and node.address in self._up
         if is_usual:
-            tag = engine.discovery.ring_id.tag
             for address, messages in single.requests(now):
                 try:
-                    frame = encode_frame(tag, engine.id, 0, now, messages)
-                    _send(sockets[address], frame, _DONTWAIT)
+                    _send(sockets[address], engine.frame(now, address, messages), _DONTWAIT)
                 except zmq.ZMQError as error:
                     self._on_send_failed(now, address, messages, error)
                     is_usual = False
@@ -243,7 +233,8 @@ class Sockets:
                 return
             try:
                 frame = _receive(socket, _DONTWAIT)
-                messages = decode_frame(frame, tag, TO_CLIENT)[3]
+                _, boot, sent_ms, messages = decode_frame(frame, tag, TO_CLIENT)
+                node.clock.on_frame(now, boot, sent_ms)
             except zmq.Again:
                 return
             except Malformed:
@@ -312,10 +303,6 @@ class Sockets:
             self.engine.lost(now_ms(), address)
 
     def _open(self, address: str) -> zmq.Socket[bytes]:
-        if self._is_unused:
-            # Nodes estimate one clock per sender id, so copies of a memory snapshot need their own.
-            # It never changes after the first frame, because late puts are detected by it.
-            self.engine.id, self._is_unused = f"c{os.urandom(8).hex()}", False
         socket: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
         for option, value in (
             (zmq.LINGER, 0),
@@ -327,7 +314,6 @@ class Sockets:
             (zmq.TCP_KEEPALIVE, 1),
             (zmq.TCP_KEEPALIVE_IDLE, 1),
             (zmq.TCP_KEEPALIVE_INTVL, 1),
-            (zmq.TCP_MAXRT, RETRANSMIT_MS_MAX),
             (zmq.HANDSHAKE_IVL, GREETING_MS_MAX),
             (zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX),
         ):

@@ -13,7 +13,7 @@ from __future__ import annotations
 from dynamo.client.protocol.budget import HEDGE_LATENCIES, HEDGE_MS_MIN, HEDGES, Budget
 from dynamo.client.protocol.degrading import probe_due_ms
 from dynamo.client.protocol.discovery import REFRESH_MS, RingDiscovery
-from dynamo.client.protocol.op import CLIENT, NodeState, Op
+from dynamo.client.protocol.op import CLIENT, Attempt, NodeState, Op
 from dynamo.client.protocol.outbox import Outbox
 from dynamo.client.protocol.wheel import TimerQueue
 from dynamo.core.base import messages as m
@@ -48,6 +48,14 @@ class Attempts:
         op.asked.append(node)
         if op.notes is not None:
             op.note(now_ms, CLIENT, f"asks {node.shown}")
+
+    def restamp(self, now_ms: int, item: Attempt) -> None:
+        """Send a request again after its node has rejected the stamp. It is the same attempt."""
+        item.node.clock.on_rejection(now_ms)
+        if item.op is not None:
+            item.op.sent -= 1
+            item.op.note(now_ms, item.node.shown, "asks for a new stamp")
+        self._outbox.add_again(item)
 
     def start_timer(self, now_ms: int, op: Op, node: NodeState) -> None:
         """Schedule the timeout of the attempt that was just added, or an earlier check of it."""

@@ -362,9 +362,20 @@ class Engine:
         """Whether `outgoing` may have something."""
         return self.single.is_unsent or bool(self._outbox.nodes)
 
-    def frame(self, now_ms: int, messages: list[Message]) -> bytes:
+    def stamp(self, now_ms: int, address: str) -> tuple[int, int]:
+        """Return the fields `boot` and `sent_ms` of a frame that is sent to a node now.
+
+        The round trip that it includes is limited, so that the node never accepts a put whose id
+        it may have forgotten.
+        """
+        node, ring = self._nodes[address], self.discovery.ring
+        added_ms = 0 if ring is None else min(node.round_trip_ms, ring.timeout_ms_max // 2)
+        return node.clock.stamp(now_ms, added_ms)
+
+    def frame(self, now_ms: int, address: str, messages: list[Message]) -> bytes:
         """Encode one batch from `outgoing`."""
-        return frames.encode_frame(self.discovery.ring_id.tag, self.id, 0, now_ms, messages)
+        boot, sent_ms = self.stamp(now_ms, address)
+        return frames.encode_frame(self.discovery.ring_id.tag, self.id, boot, sent_ms, messages)
 
     def unsent(
         self, now_ms: int, address: str, messages: list[Any], why: str = "", gone: bool = False
@@ -385,7 +396,7 @@ class Engine:
         if node is None:
             return False
         try:
-            tag, sender, boot, messages = decode_responses(frame, self.discovery.ring_id.tag)
+            tag, (sender, boot, sent_ms, messages) = decode_responses(frame, self.tag)
         except Malformed as error:
             self.single.hand_over()
             self.stats["malformed"] += 1
@@ -395,6 +406,7 @@ class Engine:
             node.name = sender
         if boot != node.boot:
             node.on_boot(now_ms, boot)
+        node.clock.on_frame(now_ms, boot, sent_ms)
         self.handle(now_ms, address, messages, tag)
         return not (node.waiting or node.withdrawn)
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from dynamo.client.errors import DynamoError
+from dynamo.client.protocol.node_clock import NodeClock
 from dynamo.client.protocol.params import NO_PARAMS, GetParams, Params, PutParams
 from dynamo.client.protocol.ring_identity import RingConstraint
 from dynamo.core.base import messages as m
@@ -418,6 +419,7 @@ class NodeState:
         "boot",
         "cause",
         "checked_ms",
+        "clock",
         "denied",
         "failures",
         "first_probe_req",
@@ -472,6 +474,7 @@ class NodeState:
         self.release: int = UNKNOWN
         self.release_ms = -1  # when a check last had a response
         self.boot = 0  # of its latest frame on the general path
+        self.clock = NodeClock()
         self.checked_ms = -1  # since when a check of its release has had no response
 
     def __repr__(self) -> str:

@@ -55,6 +55,18 @@ class Outbox:
         node.outbox.append(item)
         self.nodes[node] = None
 
+    def add_again(self, item: Attempt) -> None:
+        """Queue an attempt that had no effect, under a new request number."""
+        node, old = item.node, item.req
+        self.last_req = item.req = req = self.last_req + 1
+        if node.probe_req == old:
+            node.probe_req = req
+        if node.first_probe_req == old:
+            node.first_probe_req = req
+        item.sent, node.waiting[req] = False, item
+        node.outbox.append(item)
+        self.nodes[node] = None
+
     def mark_sent(self, sent_ms: int) -> None:
         """Remove all attempts, because their requests were sent without the outbox."""
         for node in self.nodes:

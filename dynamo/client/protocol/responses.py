@@ -88,6 +88,9 @@ class ResponseHandler:
             op = item.op
             is_typical = op is not None and op.kind is not m.Wait and not op.sites
             node.record_latency(now_ms - item.sent_ms, is_typical)
+            if type(message) is m.Failed and message.code == m.BAD_STAMP:
+                self._attempts.restamp(now_ms, item)
+                continue
             if op is None:
                 self._on_own_request(now_ms, item, message, tag)
                 continue
@@ -176,15 +179,14 @@ class ResponseHandler:
         self._updates.check_recreated(now_ms, node, max((x.req for x in responses), default=0))
 
 
-def decode_responses(frame: bytes, tag: bytes) -> tuple[bytes, str, int, list[Any]]:
-    """Return a frame's tag, sender, boot and messages. Another ring may only say which it is."""
+def decode_responses(frame: bytes, tag: bytes) -> tuple[bytes, frames.Frame]:
+    """Return a frame's tag and contents. Another ring may only say which it is."""
     try:
-        sender, boot, _, messages = frames.decode_frame(frame, tag, m.TO_CLIENT)
+        return tag, frames.decode_frame(frame, tag, m.TO_CLIENT)
     except Malformed as error:
         if error.reason != "cluster":
             raise
-        sender, boot, _, messages = frames.decode_frame(frame, b"", m.TO_CLIENT)
+        *_, messages = decoded = frames.decode_frame(frame, b"", m.TO_CLIENT)
         if tag != NO_TAG and not any(type(x) in (m.RingIs, m.OtherRing) for x in messages):
             raise
-        tag = frames.frame_tag(frame)
-    return tag, sender, boot, messages
+        return frames.frame_tag(frame), decoded

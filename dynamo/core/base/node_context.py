@@ -19,6 +19,7 @@ from typing import Any, cast
 
 from dynamo.core.base import reports
 from dynamo.core.base.config import Config
+from dynamo.core.base.frames import DelayEstimator
 from dynamo.core.base.messages import Message
 from dynamo.core.base.request_budget import RequestBudget
 from dynamo.core.base.store import Store
@@ -62,6 +63,7 @@ class NodeContext:
         self.turn = Turn()
         self.trust = DiskTrust(store, self.turn, config.partitions)
         self.budget = RequestBudget(config.pending_bytes_max)
+        self.peer_clocks = DelayEstimator()  # filled by whatever receives the frames
         self.outbox: list[tuple[Any, Message]] = []  # (receiver, message), sent after the commit
         self.events: list[tuple[Any, ...]] = []
         self.stats: Counter[str] = Counter()

@@ -145,7 +145,8 @@ class RequestStats:
         for window in (self._previous, self._current):
             kind = window.kinds.get(client, {}).pop(response.req, kind)
         if kind in KINDS and isinstance(response, m.Failed):
-            self._counts[kind, _FAILURES.get(response.code, OTHER)] += 1
+            if response.code != m.BAD_STAMP:  # the client sends the request again
+                self._counts[kind, _FAILURES.get(response.code, OTHER)] += 1
         elif type(response) in _OUTCOMES:
             self._counts[kind, _OUTCOMES[type(response)]] += 1
 

@@ -13,6 +13,7 @@ from dynamo.client.protocol.op import Attempt, Op
 from dynamo.client.protocol.retries import Retries
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
+from dynamo.core.base.stamps import Admitted, StampCheck
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.coordinator import visibility
 from dynamo.core.coordinator.visibility import Visibility
@@ -197,3 +198,19 @@ def merge_function_drops(patcher: Patcher) -> None:
         return list(siblings[0])
 
     patcher.set(actions, "union", union)
+
+
+@bug(
+    "0.10.0: a put that a proxy had held revived a deleted key",
+    "I41",
+    trigger=scenario_with("proxy", timeout_ms_max=150, timeout_ms=150),
+    profile="swarm",
+)
+def stamp_ignored(patcher: Patcher) -> None:
+    """A node serves a client's write whatever its stamp says."""
+
+    def admit(self: StampCheck, frame: frames.Frame, own_boot: int, now_ms: int) -> Admitted:
+        *_, requests = frame
+        return Admitted(now_ms, requests, [])
+
+    patcher.set(StampCheck, "admit", admit)

@@ -18,6 +18,8 @@ GROUPS: dict[str, dict[str, str]] = {
         "died of its disk": "a storage error stops a node, which then restarts",
         "frame of a ghost": "frames from a node's previous run are dropped",
         "expired": "requests that were in flight too long are discarded",
+        "stamp too old": "a client's request is rejected because of its age",
+        "stamp unusable": "a client's write is rejected because its age is unknown",
         "frames_lost": "a failed send counts as a missing response",
         "client died": "a client exits with requests in flight",
         "given up by its client": "an operation continues after its client cancels it",

@@ -38,6 +38,8 @@ from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Disk, Host
 
 NO_LIMIT = 1 << 30
+# Of the longest timeout: the round trip that a stamp includes, and the drift of the clocks.
+LATE_SHARE_MAX = 0.75
 
 
 class AckChecker:
@@ -48,7 +50,7 @@ class AckChecker:
         self._puts: dict[tuple[str, int], tuple[Write, m.Put, dict[str, int]]] = {}
         self._primary: dict[tuple[str, int], tuple[m.Put, dict[str, int]]] = {}  # those with PW
         self._received: set[bytes] = set()  # put ids
-        self._least_delay_ms: dict[tuple[str, str, int], int] = {}  # by client, node and its run
+        self._sent: dict[tuple[str, int], tuple[Write, int]] = {}  # and not received yet
         self._put_ids: dict[Write, bytes] = {}
         self.acknowledged: list[Acknowledged] = []  # only with several sites
         # Key -> each plain put with its last request, and when that was sent.
@@ -56,18 +58,14 @@ class AckChecker:
         self._dots: DotChecker | None = None  # the checker that knows each put's dots
         self._collected: dict[tuple[bytes, bytes], int] = {}  # (key, actor) -> last purged dot
 
-    def note_delay(self, client: str, host: Host, delay_ms: int) -> None:
-        """Record how long a client's frame was in the network."""
-        link = client, host.name, host.lives
-        self._least_delay_ms[link] = min(delay_ms, self._least_delay_ms.get(link, delay_ms))
-
     def note_received(self, sender: str, host: Host, put: m.Put) -> None:
-        """Count a put that has reached a node, and record if it is too late to be recognized."""
-        least_ms = self._least_delay_ms.get((sender, host.name, host.lives), 0)
-        if least_ms > self._world.config.id_memory_ms and (
-            sent := self._puts.get((sender, put.req))
-        ):
-            self._world.oracle.late_first_requests.add(sent[0].uid)
+        """Count a put that a node has accepted, and check that its id is still remembered (I41)."""
+        if sent := self._sent.pop((sender, put.req), None):
+            write, sent_ms = sent
+            delay_ms = self._world.now_ms - sent_ms - host.frozen_for_ms
+            if delay_ms > put.timeout_ms + self._world.config.timeout_ms_max * LATE_SHARE_MAX:
+                text = f"{host.name} accepts {write} after {delay_ms} ms, beyond its timeout"
+                self._world.oracle.accuse("I41", write.key, text)
         if put.put_id not in self._received:
             self._received.add(put.put_id)
             self._world.mark("put received")
@@ -75,6 +73,7 @@ class AckChecker:
     def watch(self, client: str, write: Write, put: m.Put) -> None:
         """Remember a put attempt, so that the disks can be checked when it is acknowledged."""
         self._puts[client, put.req] = (write, put, self._needed(put, self._world.table))
+        self._sent[client, put.req] = write, self._world.now_ms
         if put.pw:  # checked as a second put, with that W and without fallback nodes
             primary = replace(put, w=put.pw, flags=put.flags & ~m.SLOPPY)
             self._primary[client, put.req] = primary, self._needed(primary, self._world.table)

@@ -34,10 +34,6 @@ class Exemption(Enum):
         "The reported lag omits writes that only removed nodes, clones or lost disks had, and time "
         "that a node spent suspended."
     )
-    LATE_FIRST_REQUEST = (
-        "A resent put can revive a key if its client's first request to a node is delayed by more "
-        "than twice `timeout_ms_max`."
-    )
     LATE_SET_ADDITION = (
         "A removed set element may reappear if its addition was resent to a node that was cut off, "
         "although the first attempt had succeeded."

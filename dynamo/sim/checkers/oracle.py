@@ -91,6 +91,8 @@ Violations are reported under these ids, each checked in whole or in part:
                 upgraded, and any earlier release keeps the gate closed (`peer_releases`)
   I40  end      after a lost table, no read returns an older state, and reads fail only for keys
                 that no replica has and that were not written since (`loss_drill`)
+  I41  whole    a node accepts no put of a client that is so old that its id may have been forgotten
+                (`acks`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks; no
                 timestamp is ahead of every node's ring time (`rewrites`)
   G9   end      nodes whose disks are all empty have no ring (`empty_starts`)
@@ -172,7 +174,6 @@ class Oracle:
         self.sees_disks = False  # every write that takes effect gets its `stored_ms`
         self.buckets: dict[bytes, Properties] = {}  # by the prefix of their full keys
         self.copied_to_removed: set[str] = set()  # puts with a second dot on a removed node
-        self.late_first_requests: set[str] = set()  # puts that outlasted their ids in the network
         self.on_lost_sites: set[str] = set()  # unsent writes that a disk of their site had
         self.writes: dict[str, Write] = {}  # by uid
         self._keys: dict[bytes, KeyHistory] = {}
@@ -759,8 +760,6 @@ class Oracle:
             ]
             other = (durable or later)[0]
             resent = Exemption.RESENT_PUT.when(self.may_return(uid, at_rest=True))
-            is_late = returned.attempts > 1 and uid in self.late_first_requests
-            resent = resent or Exemption.LATE_FIRST_REQUEST.when(is_late)
             self.accuse(
                 "I3" if other.delete else "I4",
                 key,

@@ -1,7 +1,6 @@
 """Checks the times of stored values against the responses that their puts were based on.
 
-A *rewrite* stores what its call has read: a write-back, a `touch`, the last merge of `modify`, or a
-put that is repeated to replace its caller's uncertain puts.
+A *rewrite* stores what its call has read: a write-back, a `touch` or the last merge of `modify`.
 
     I4   a rewrite is not ordered after the newest value that it has read
     I20  `modify`, `resolve` and rewrites other than `touch` keep an own expiry to the millisecond

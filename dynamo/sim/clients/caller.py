@@ -14,12 +14,13 @@ from dynamo.core.base.messages import Message
 from dynamo.sim.checkers.history import EVERY_SITE, Scope
 from dynamo.sim.checkers.oracle import uid_of
 from dynamo.sim.cluster.world import TAG, World
+from dynamo.sim.hardware.endpoint import Stamping
 from dynamo.sim.hardware.network import Frame
 
 Ended = Callable[[Op], None]
 
 
-class Caller:
+class Caller(Stamping):
     """A client session in a world: executes operations and reports their outcomes."""
 
     def __init__(
@@ -119,8 +120,13 @@ class Caller:
             self.world.mark("frame decoded by a client")
             self.engine.receive(now_ms, address, frame.body)
         else:
+            if (node := self.engine.discovery.nodes.get(address)) is not None:
+                node.clock.on_frame(now_ms, frame.boot, frame.sent_ms)
             self.engine.handle(now_ms, address, frame.body, TAG)
         self._report()
+
+    def stamp(self, node: str) -> tuple[int, int]:
+        return self.engine.stamp(self.world.now_ms, self.world.address_of[node])
 
     def wake(self, now_ms: int) -> None:
         self.engine.tick(now_ms)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dynamo.core.base.messages import Message
 from dynamo.sim.cluster.clones import Clones
 from dynamo.sim.cluster.world_control import WorldControl
-from dynamo.sim.hardware.endpoint import Endpoint
+from dynamo.sim.hardware.endpoint import Endpoint, Stamping
 from dynamo.sim.hardware.machine import NEVER_MS
 
 Transmit = Callable[[str, int, int, str, list[Message], bool], None]
@@ -51,7 +51,8 @@ class ClientScheduler:
                     continue
                 if self._world.logging:
                     self._world.log.append((now_ms, "client", name, node, messages))
-                self._transmit(name, 0, now_ms, receiver, messages, False)
+                boot, sent_ms = client.stamp(node) if isinstance(client, Stamping) else (0, now_ms)
+                self._transmit(name, boot, sent_ms, receiver, messages, False)
         due_ms = client.next_due_ms()
         if due_ms <= now_ms:
             due_ms = now_ms + 1

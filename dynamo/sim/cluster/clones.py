@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from dynamo.core.base import reports
 from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.stamps import StampCheck
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.node import Node
@@ -68,7 +69,7 @@ class Clones:
         world.census.copy(alias, name)
         rng = random.Random(f"{world.seed}/clone/{alias}")
         host.node = world.census.node(alias, host.disk, rng, host.clock(world.now_ms))
-        host.lives = 1
+        host.lives, host.stamps = 1, StampCheck(world.config.timeout_ms_max)
         host.disk.watch = partial(self._check_batch, host)
         if rng.random() < 0.4:
             self.fronts[name] = alias

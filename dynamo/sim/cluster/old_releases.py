@@ -22,7 +22,7 @@ def as_sent_by(release: str, message: m.Message) -> m.Message:
         case m.Gossip() | m.Buckets() | m.Items():
             return replace(message, level=FEATURE_LEVELS[release])
         case m.RingIs():
-            return replace(message, older=None, locked_out=[])
+            return replace(message, older=None, locked_out=[], stamps={})
         case m.GetOk() if not is_supported(release):
             return replace(message, expiry_origin=None)
         case m.RelayedScan() if isinstance(

@@ -35,6 +35,7 @@ down. Each fault reverts itself unless `heal` does so first.
     oneway     one direction of one link fails until the end
     flap       a network partition that repeatedly starts and heals
     swizzle    the links of several hosts stall one by one and resume in another order
+    proxy      the requests of some clients to a host are held for longer than put ids are kept
     site       the host's site, with its clients, is cut off from the other sites
     rack       one or two hosts and all clients against the rest, for seconds; once per run
     slow       extra latency on every frame to or from a host
@@ -114,6 +115,7 @@ ON_REQUEST = (
     "drain",
     "downgrade",
     "disorder",
+    "proxy",
     *PARTIAL,
 )
 # The faults of calm stretches. These may begin just before a batch, because they act on its step

@@ -65,6 +65,7 @@ class Nemesis:
             "downgrade": self._downgrade,
             "flap": self._flap,
             "swizzle": self._stall_links_in_turn,
+            "proxy": self._hold_requests,
             "site": self._isolate_site,
             "rack": lambda fault: not self.injected["rack"] and self._partition_network(fault),
             "slow": self._slow,
@@ -174,6 +175,13 @@ class Nemesis:
         for i, name in enumerate(opening, len(stopping)):
             self._later(i * step_ms, self._restore_links, links[name], fault.hold)
         return True
+
+    def _hold_requests(self, fault: Fault) -> bool:
+        world, rng = self._world, self._rng(fault)
+        links = [(name, fault.host) for name in world.clients if rng.random() < 0.7]
+        self._stop_links(links, True)
+        self._later(world.config.id_memory_ms + fault.for_ms, self._restore_links, links, True)
+        return bool(links)
 
     def _slow(self, fault: Fault) -> bool:
         self._slow_down(fault.host, fault.amount_ms)

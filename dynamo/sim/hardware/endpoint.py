@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from typing import Protocol
 
 from dynamo.core.base.messages import Message
@@ -27,3 +28,11 @@ class Endpoint(Protocol):
 
     def connection(self, now_ms: int, node: str, up: bool) -> None:
         """The connection to a node came up, or broke."""
+
+
+class Stamping(ABC):
+    """A client that stamps its frames. The others send their own time, as admin commands do."""
+
+    @abstractmethod
+    def stamp(self, node: str) -> tuple[int, int]:
+        """Return the fields `boot` and `sent_ms` of a frame that is sent to a node now."""

@@ -36,6 +36,7 @@ from collections.abc import Callable, Iterator
 
 from dynamo.core.base import frames
 from dynamo.core.base.spaces import ALL, DEFERRABLE, HINTS, OBJECTS
+from dynamo.core.base.stamps import StampCheck
 from dynamo.core.base.store import Row
 from dynamo.core.node import Node
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
@@ -376,7 +377,6 @@ class Host:
     """One machine: a persistent disk and a restartable process."""
 
     __slots__ = (
-        "ages",
         "boot",
         "boots",
         "called",
@@ -400,6 +400,7 @@ class Host:
         "queue",
         "release",
         "seen_hash",
+        "stamps",
         "timer_ms",
         "wall_jumps",
         "wall_ms",
@@ -431,7 +432,7 @@ class Host:
         self.doom = ""  # where its next writing step crashes
         self.down_ms = 0  # how long it then stays down
         self.lost_ms = -1  # when its disk last lost data
-        self.ages = frames.DelayEstimator()
+        self.stamps = StampCheck(0)  # replaced when its node starts
         self.boots: dict[str, tuple[int, int]] = {}  # peer -> boot, when heard
         self.seen_hash = 0  # its node's cluster state hash at the world's last check
         self.release = ""  # the earlier release that it runs, if any

@@ -215,6 +215,7 @@ OPERATIONS = {
 FAULTS = {
     "crashes": _faults("kill", "before", "after", "sending", "loop", "blackout"),
     "pauses": _faults("pause", "freeze", "slow", "swizzle"),
+    "stalled connections": _faults("proxy", chance=0.3),
     "slow nodes": _faults("slow-disk", "slow-cpu", "lossy", "stall", chance=0.3),
     "busy nodes": _feature(
         env.faults("slow-disk", "slow-cpu"),

@@ -31,6 +31,7 @@ _FAULTS = {
     "stall": "{host} stalls repeatedly, for {for_ms} ms",
     "drain": "{host} is drained, for {for_ms} ms",
     "downgrade": "{host} runs an earlier release, for {for_ms} ms",
+    "proxy": "requests to {host} are held until put ids have expired, and for {for_ms} ms more",
     "disorder": "many messages are lost, repeated or delayed, for {for_ms} ms",
     "slow-cpu": "{host} takes {amount} ms per message, for {for_ms} ms",
     "slow-disk": "the disk of {host} takes {amount} ms per sync, for {for_ms} ms",

@@ -24,6 +24,7 @@ class StubNode:
 
     def __init__(self, settings: Settings) -> None:
         self.boot = 3
+        self.peer_clocks = frames.DelayEstimator()
         self.budget = RequestBudget(settings.config.pending_bytes_max)
         self.seen: list[tuple[Any, m.Message, int]] = []
         self.steps: list[int] = []
