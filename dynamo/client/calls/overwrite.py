@@ -1,13 +1,15 @@
 """Puts by a caller that has not read the key. They overwrite the current value.
 
+The coordinator replaces a single value at once if it was there when the coordinator last responded
+to this client (see `core.coordinator.put_decision`). Otherwise the put takes two rounds:
+
     PUT v, with the last known context       the node holds a newer x: CONFLICT, with x
     PUT v, with the context of x             stored, replacing x
 
-Each message replaces only what the client had received before sending it, so a delayed message
-cannot overwrite later writes. The coordinator makes concurrent overwrites wait for the second round
-(see `core.coordinator.reservations`). With several coordinators, the rounds continue until about a
-quarter of the timeout is left. The put is then stored with the last context, at worst
-as a sibling of newer writes.
+A delayed message thus cannot overwrite later writes. Concurrent overwrites wait for the second
+round (see `core.coordinator.reservations`). With several coordinators, the rounds continue until
+about a quarter of the timeout is left. The put is then stored with the last context, at worst as a
+sibling of newer writes.
 
 A coordinator that lags behind the other replicas accepts a put without replacing the current value.
 The acknowledgement then lists both, and the client writes its value again, as a new put:
@@ -79,7 +81,8 @@ def replace_missed_value(calls: CallContext, op: Op, contexts: ContextCache) -> 
     not know. Unless the client has `via`, a replica that has both values therefore decides.
     """
     response = op.response
-    if not op.flags & m.PLAIN or response.overwritten or (op.context and not response.behind):
+    has_replaced = op.context or response.replaced
+    if not op.flags & m.PLAIN or response.overwritten or (has_replaced and not response.behind):
         return op
     payloads = [value[m.VALUE_PAYLOAD] for value in response.values]
     if len(payloads) != 2 or op.params.payload not in payloads:

@@ -108,7 +108,8 @@ class Outbox:
                 if op.kind is Get:
                     batch.append(op.get_request(req, timeout_ms, version, item.flags))
                 else:
-                    batch.append(op.put_request(req, timeout_ms, version, 0))
+                    batch.append(put := op.put_request(req, timeout_ms, version, 0))
+                    put.seen_ms = node.clock.seen_ms
             if batch:
                 frames.append((node.address, batch))
                 self.sent += len(batch)

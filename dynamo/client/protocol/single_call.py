@@ -102,6 +102,8 @@ class SingleCall:
         frames: list[tuple[str, list[Message]]] = []
         flags = m.DIRECT if count > 1 else 0
         request: Any = op.request(req, now_ms, ring.version, ring.timeout_ms_max, 0, flags)
+        if op.kind is m.Put:
+            request.seen_ms = nodes[0].clock.seen_ms
         for node in nodes:
             if frames:
                 request = replace(request, req=request.req + 1, flags=request.flags | m.BRIEF)

@@ -32,6 +32,7 @@ OWN_FIELDS = (
     "value",
     "omit",
     "replaces",
+    "seen_ms",
 )
 OPTION_FIELDS = ("mode", "flags", "w", "ttl_ms", "expires_ms", "routing")
 

@@ -1,14 +1,23 @@
 """Decides what a put does to a row. Single puts, batches and the fake client all call `decide`.
 
-An overwrite replaces only what its client had received before it sent the put. If the row has more,
-including tombstones, the decision is CONFLICT, and the client sends another round with the new
-context. A delayed frame therefore cannot overwrite a later acknowledged write (D4).
+A put replaces only what its client had received before it sent the put (D4). If the row has more,
+including tombstones, an overwrite gets CONFLICT, and the client sends another round with the new
+context. A plain overwrite would discard that value anyway, so its first attempt may also replace
+the row's only value, if the row has not changed since a response of this node that the put echoes:
+
+    10:00:01   x is stored
+    10:00:02   the client receives any response of this node
+    10:00:03   it sends v, which replaces x. Had y been stored since 10:00:02, v would get CONFLICT
 
 An overwrite of siblings that the client has not read is marked UNREAD. It replaces only the
 siblings that are also UNREAD, so any number of such puts adds just one value.
 
 CONFLICT tells a client that no node has stored its put. If another node may have, the put becomes a
 sibling instead. If that could undo a delete, its outcome is reported as unknown.
+
+Invariant
+  D6  A put never replaces a value that was stored after the put was sent, except under last write
+      wins or in a lost range.
 """
 
 from __future__ import annotations
@@ -43,6 +52,7 @@ class Row(msgspec.Struct, gc=False):
     superseded: Collection[bytes] = ()  # put ids (D5)
     has_put: bool = False  # the put is in `clock`, or has been superseded
     may_be_elsewhere: bool = False  # another node may have stored an attempt of the put
+    is_unchanged: bool = False  # since the response that the put's first attempt echoes
     can_fetch: bool = False  # the other replicas have not been asked for their rows yet
     may_be_behind: bool = False  # it may lack an acknowledged write
 
@@ -99,6 +109,8 @@ def decide(row: Row, intent: Intent, context: dvv.Context, bucket: BucketRules) 
         return Store(context)  # see `last_write_wins`
     if action is Action.ADD_SIBLING:
         return _add_sibling(row, bucket)
+    if row.is_unchanged and _is_plain_overwrite(intent) and len(dvv.values_of(clock)) == 1:
+        return Store(crdt.merge_contexts(context, dvv.context_of(clock)))
     if not row.may_be_elsewhere:
         return Defer.CONFLICT
     if action.is_conditional and not intent.is_delete and dvv.has_unseen_delete(clock, context):
@@ -121,6 +133,10 @@ def _is_allowed(row: Row, intent: Intent, context: dvv.Context, bucket: BucketRu
         intent, clock, context, row.visible(last_write_wins)
     )
     return not is_revival
+
+
+def _is_plain_overwrite(intent: Intent) -> bool:
+    return intent.action is Action.OVERWRITE and intent.is_plain and not intent.is_unread
 
 
 def _store(row: Row, intent: Intent, context: dvv.Context) -> Store:

@@ -10,6 +10,7 @@ from dynamo.core.base import messages as m
 # key. Every other field must be in `PutOptions`, or the overwritten put would ignore it.
 NOT_COMPARED = (
     *("req", "timeout_ms", "ver", "phase", "attempt", "reservation", "routing"),  # its delivery
+    "seen_ms",  # like its context
     "omit",  # the form of its response
     "key",  # only puts of the same key are compared
     *("context", "put_id", "value", "ttl_ms", "expires_ms"),  # the version that is overwritten

@@ -27,7 +27,7 @@ Invariants
   D1  A dot (actor, n) permanently identifies one write.
   D2  Merge is commutative, associative and idempotent. Equal clocks have equal bytes.
   D3  An actor writes to a key only while its store holds all of that actor's earlier writes to it.
-  D4  A context covers only what a client has seen.
+  D4  A context covers only what a client has seen. For plain overwrites, see `put_decision`.
   D5  Once any dot of a put is superseded, all of its dots are. CRDT values are exempt:
       they contain earlier updates, have one dot and are dropped only with that dot. Otherwise a
       replica could drop the state before its successor arrives, and the next update would treat its

@@ -6,7 +6,7 @@
     UPDATE        the states that it is applied to     it is applied to them too (see `updates`)
     REWRITE       what its context covers              it becomes their sibling if that undoes no
                                                        write (see `rewrites`); otherwise CONFLICT
-    OVERWRITE     the current value                    CONFLICT, and the client sends another round
+    OVERWRITE     the current value                    CONFLICT, unless it may replace them unseen
     IF_SAME       what its context covers              CONFLICT
     IF_EXISTS     likewise, and that includes a value  CONFLICT, also if the key has no live value
 
@@ -52,6 +52,7 @@ class Intent(msgspec.Struct, frozen=True, gc=False):
 
     action: Action
     is_delete: bool = False
+    is_plain: bool = False  # its value is not based on a read
     is_crdt: bool = False  # its value is a whole CRDT state, such as an imported one
     is_unread: bool = False  # its client has received siblings without reading them
     keeps_expiry: bool = False
@@ -67,6 +68,7 @@ def intent_of(request: m.Put) -> Intent | None:
     return Intent(
         action,
         is_delete=flags & m.DELETE != 0,
+        is_plain=flags & m.PLAIN != 0,
         is_crdt=request.value[:1] == CRDT_TAG,
         is_unread=flags & m.UNREAD != 0,
         keeps_expiry=flags & m.KEEP_TTL != 0,

@@ -76,9 +76,11 @@ def batch_ignores_siblings(patcher: Patcher) -> None:
     """A put without a context is in a batch although its key has a value."""
     real = Batches._replaced
 
-    def _replaced(self: Batches, batch: PutBatch, request: m.Put, record: bytes) -> Any:
+    def _replaced(
+        self: Batches, batch: PutBatch, request: m.Put, storage_key: bytes, record: bytes
+    ) -> Any:
         if request.context or batch.bucket.last_write_wins:
-            return real(self, batch, request, record)
+            return real(self, batch, request, storage_key, record)
         return dvv.decode(record[CHECKSUM_BYTES:]), {}
 
     patcher.set(Batches, "_replaced", _replaced)

@@ -37,6 +37,7 @@ APART = scenario_with(
 
 @bug(
     "D4: nothing is replaced that its client was not shown",
+    "I42",
     "I1",
     "I6",
     trigger=scenario_with(weights={"auto": 1}),
@@ -44,6 +45,12 @@ APART = scenario_with(
 def auto_put_covers_what_is_held(patcher: Patcher) -> None:
     """A put without a prior read replaces values that its client never received."""
     replace_whole_row(patcher, lambda intent: intent.action is Action.OVERWRITE)
+
+
+@bug("D6", "I42", "I1", "I6", trigger=scenario_with("slow", weights={"auto": 1}), profile="swarm")
+def overwrite_ignores_later_changes(patcher: Patcher) -> None:
+    """A plain put replaces a row's only value, even one that was stored after it was sent."""
+    patcher.set(Replica, "is_unchanged_since", lambda self, storage_key, since_ms: True)
 
 
 @bug(

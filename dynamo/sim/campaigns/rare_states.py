@@ -34,6 +34,8 @@ GROUPS: dict[str, dict[str, str]] = {
             "a write is superseded before its acknowledgement arrives"
         ),
         "forwarded_again": "a forwarding node tries the next replica",
+        "overwritten in one round": "a plain put replaces a value that its client has not received",
+        "put names an uncertain put": "a put replaces an earlier one by its id",
         "late_puts": "a late first attempt is treated as a retry",
         "ids_found": "a retry finds its put applied and issues no new dot",
         "questions_unanswered": "a put continues after its id lookup times out",

@@ -179,14 +179,15 @@ class DotChecker(Checker):
                 continue
             body = record[CHECKSUM_BYTES:]
             obj = body if space == OBJECTS else decode_hint(body).obj
-            for actor, n, values in clock_of(obj):
+            for actor, n, values in (clock := clock_of(obj)):
                 for i, value in enumerate(values):
-                    self._note(value[dvv.PUT_ID], actor, n - i)
+                    self._note(value[dvv.PUT_ID], actor, n - i, clock)
 
-    def _note(self, put_id: bytes, actor: bytes, n: int) -> None:
+    def _note(self, put_id: bytes, actor: bytes, n: int, clock: dvv.Clock) -> None:
         known = self._of.setdefault(put_id, {})
         if (actor, n) not in known and (write := self.oracle.writes.get(self._write_name(put_id))):
             write.stored_ms = self.world.now_ms
+            self.world.overwrites.on_new_dot(write, (actor, n), clock)
         known[actor, n] = None
         if len(known) > 1:
             self._note_again(put_id)
@@ -198,7 +199,7 @@ class DotChecker(Checker):
             dots = self._dots.setdefault((storage_key, actor), {})
             for i, value in enumerate(values):
                 first = dots.setdefault(n - i, value[dvv.PUT_ID])
-                self._note(value[dvv.PUT_ID], actor, n - i)
+                self._note(value[dvv.PUT_ID], actor, n - i, clock)
                 if first != value[dvv.PUT_ID]:
                     self.oracle.accuse(
                         "D1",

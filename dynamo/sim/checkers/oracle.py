@@ -93,6 +93,7 @@ Violations are reported under these ids, each checked in whole or in part:
                 that no replica has and that were not written since (`loss_drill`)
   I41  whole    a node accepts no put of a client that is so old that its id may have been forgotten
                 (`acks`)
+  I42  whole    an overwrite replaces no value that was stored after it was sent (`overwrites`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks; no
                 timestamp is ahead of every node's ring time (`rewrites`)
   G9   end      nodes whose disks are all empty have no ring (`empty_starts`)
@@ -362,6 +363,10 @@ class Oracle:
         matches = (x for prefix, x in self.buckets.items() if key.startswith(prefix))
         return next(matches, NO_PROPERTIES)
 
+    def is_last_write_wins(self, key: bytes) -> bool:
+        """Whether a key is in a last-write-wins bucket."""
+        return self._properties(key).conflicts == NEWEST
+
     def note_ttl(self, write: Write, ttl_ms: int, flags: int, kept: Sequence[Write] = ()) -> None:
         """Record the lifetime of a put, from the TTL and flags of its call and from its bucket.
 
@@ -441,7 +446,7 @@ class Oracle:
             return puts
         if any(write.opaque for write in removals):
             return []  # what they have removed is unknown
-        if self._properties(key).conflicts == NEWEST:
+        if self.is_last_write_wins(key):
             last = max(removals, key=lambda write: (write.source or write).stored_ms)
             return [write for write in puts if self.is_later(write, last)]
         return history.uncovered(sum(write.bit for write in puts), bits_of(removals))

@@ -57,6 +57,12 @@ class AckLog(Protocol):
     def holders(self, write: Write, names: Iterable[str]) -> list[str]: ...
 
 
+class OverwriteLog(Protocol):
+    """See `overwrites.OverwriteChecker`."""
+
+    def on_new_dot(self, write: Write, dot: tuple[bytes, int], clock: dvv.Clock) -> None: ...
+
+
 class WorldView(Protocol):
     """See `cluster.world.World`, which documents each member."""
 
@@ -83,6 +89,8 @@ class WorldView(Protocol):
     def clones(self) -> ClonesView: ...
     @property
     def acks(self) -> AckLog: ...
+    @property
+    def overwrites(self) -> OverwriteLog: ...
     @property
     def judges(self) -> Sequence[object]: ...
     @property

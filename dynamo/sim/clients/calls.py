@@ -273,6 +273,8 @@ class ObservedCall(SimulatedBucket):
         """Check that a put names only its caller's uncertain puts, and let it replace them."""
         world, oracle, caller = self._client.world, self._client.oracle, self.caller.identity
         world.mark("put names an uncertain put")
+        # The oracle cannot interpret a corrupt context, which the node rejects.
+        is_known = not write.opaque and bool(write.past or not op.context)
         for put_id in op.params.replaces:
             other = oracle.writes[world.uids[put_id]]
             author = self.process.authors.get(other.uid)
@@ -282,7 +284,7 @@ class ObservedCall(SimulatedBucket):
                 is_own = author is not None and author.scope == caller.scope
             if not is_own or other.key != op.key or other.status not in (OK, INFO):
                 oracle.accuse("I35", op.key, f"{write} replaces {other}, which was not read")
-            elif other.status == INFO and not (other.plain or write.opaque):
+            elif other.status == INFO and is_known and not other.plain:
                 for unread in oracle.missing(op.key, other.past & ~other.named, write.past):
                     text = f"{write} replaces {other}, but has not read {unread}"
                     oracle.accuse("I35", op.key, text)

@@ -338,10 +338,10 @@ class SimClient(Caller):
                 self.oracle.accuse("I21", b"", f"{self.name} bypasses its via node to ask {node}")
             for message in messages:
                 if isinstance(message, m.Put):
-                    self._note_attempt(message)
+                    self._note_attempt(message, node)
         return frames
 
-    def _note_attempt(self, put: m.Put) -> None:
+    def _note_attempt(self, put: m.Put, node: str) -> None:
         write = self.oracle.writes[self.world.uids[put.put_id]]
         write.attempts = max(write.attempts, put.attempt + 1)
         write.requests += 1
@@ -354,6 +354,8 @@ class SimClient(Caller):
                 # Siblings would be unread.
                 self.oracle.further(write, self.covered_by(write.key, put.context), (), False, 0)
         self.world.watch_put(self.name, write, put)
+        receiver = self.world.at_home(self.world.clones.fronts.get(node, node))
+        self.world.overwrites.on_sent(write, put, receiver)
 
     def receive(self, now_ms: int, frame: Frame) -> None:
         super().receive(now_ms, frame)
