@@ -2,9 +2,9 @@
 
 from msgspec.structs import replace
 
-from dynamo.client.calls import conditional, modifying, own_siblings, write_back, writing
+from dynamo.client.calls import conditional, modifying, write_back, writing
 from dynamo.client.calls.responses import Expiry, left_ms
-from dynamo.client.causality import tasks
+from dynamo.client.causality import tasks, uncertain_puts
 from dynamo.client.causality.caller_contexts import CallerContexts
 from dynamo.client.causality.own_puts import OwnPuts
 from dynamo.client.errors import KeyMissing
@@ -41,14 +41,12 @@ def modify_forces_its_write_under_last_write_wins(patch):
     patch.setattr(modifying._Modification, "may_force", also_in_that_mode)
 
 
-def unknown_outcome_excuses_equal_values(patch):
-    def are_own(calls, op, contexts, replaces_own_writes):
-        outcomes = calls.callers.shared.unknown_outcomes.get(op.key, ())
-        own = [payload for scope, _, payload in outcomes if scope == contexts.scope()]
-        payloads = {value[m.VALUE_PAYLOAD] for value in op.response.values}
-        return bool(outcomes) and payloads <= {op.params.payload, *own}
+def timed_out_put_is_replaced_with_what_only_it_had_read(patch):
+    patch.setattr(uncertain_puts, "_covers", lambda context, basis: True)
 
-    patch.setattr(own_siblings, "are_own", are_own)
+
+def timed_out_put_stays(patch):
+    patch.setattr(uncertain_puts.UncertainPuts, "ids", lambda *arguments: ())
 
 
 def timestamp_increases_with_every_put(patch):
@@ -147,7 +145,8 @@ BUGS = {
     write_back_is_newer_than_its_siblings: "fake",
     last_merge_of_modify_is_newer_than_its_siblings: "fake",
     modify_forces_its_write_under_last_write_wins: "fake",
-    unknown_outcome_excuses_equal_values: "fake",
+    timed_out_put_is_replaced_with_what_only_it_had_read: "fake",
+    timed_out_put_stays: "fake",
     timestamp_increases_with_every_put: "ring",
     equal_resolutions_conflict: "fake",
     rewrite_restarts_an_expired_ttl: "fake",

@@ -141,10 +141,10 @@ def retried_under_another_id(patcher: Patcher) -> None:
         finally:
             op.put_id = first
 
-    def note(self: SimClient, put: m.Put) -> None:
+    def note(self: SimClient, put: m.Put, node: str) -> None:
         put_id, uids = put.put_id, self.world.uids
         uids[put_id] = uids[put_id[:at] + b"\0" + put_id[at + 1 :]]
-        real_note(self, put)
+        real_note(self, put, node)
 
     patcher.set(Attempt, "message", message)
     patcher.set(SimClient, "_note_attempt", note)

@@ -22,7 +22,12 @@ class Version:
     order: int = field(default_factory=tick)  # the highest is the newest
     is_plain: bool = False  # it does not depend on a read
     is_extra: bool = False  # a plain put has added it to siblings that it had not read
+    past: frozenset = frozenset()  # the versions that it has replaced, directly or not
     additions: frozenset = frozenset()  # of a set: each element, and when it was added
+
+
+def with_past(versions):
+    return frozenset(versions).union(*(version.past for version in versions))
 
 
 class Read(NamedTuple):
@@ -64,6 +69,7 @@ class Key:
         return Read(frozenset(self.versions), live, self.writes, self.now)
 
     def write(self, version, replaced):
+        version.past = with_past(self.versions if self.last_write_wins else replaced)
         self.versions = {version} | (set() if self.last_write_wins else self.versions - replaced)
         self.writes += 1
 

@@ -26,7 +26,7 @@ class Scope:
     latest_callers: tuple = ()  # the caller of `latest`, and its parent
     has_read: bool = False
     own_puts: set = field(default_factory=set)  # acknowledged, and based on `latest`
-    unknown_outcomes: set = field(default_factory=set)
+    unknown_outcomes: dict = field(default_factory=dict)  # the versions that each depends on
     uses: dict = field(default_factory=dict)  # the last of each caller
 
     def forget(self):

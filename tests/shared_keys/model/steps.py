@@ -7,7 +7,7 @@ time may pass, before that request arrives. It then receives a `Request`.
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from tests.shared_keys.model.key import Key, Read, Version, tick
+from tests.shared_keys.model.key import Key, Read, Version, tick, with_past
 from tests.shared_keys.model.reads import AWAITED, OWN, Caller, Use
 
 READ, WRITE, ANY = "read", "write", "read or write"
@@ -79,11 +79,16 @@ class Steps:
 
         return self.write(is_allowed)
 
-    def store(self, request, version, replaced):
+    def unknown_outcomes(self, read=()):
+        """A put replaces its caller's timed-out puts, if it has read what they depend on."""
+        outcomes, seen = self.caller.scope.unknown_outcomes, with_past(read)
+        return {version for version, basis in outcomes.items() if basis <= seen}
+
+    def store(self, request, version, replaced, basis=None):
         """Return the key's values if the write has left siblings, and otherwise []."""
         self.key.write(version, replaced)
         if request.is_timed_out:
-            self.caller.scope.unknown_outcomes.add(version)
+            self.caller.scope.unknown_outcomes[version] = {*(replaced if basis is None else basis)}
             raise Raises("QuorumTimeout")
         read = self.after_write = self.key.read()
         return [] if read.live in ([], [version]) else read.values
@@ -96,17 +101,8 @@ class Steps:
             )
             self.count_write(version)
 
-    def replace_unknown_outcomes(self, version):
-        """Write a version again. If that is stored, return the copy and its siblings."""
-        read, unknown = self.key.read(), self.caller.scope.unknown_outcomes
-        require({*read.live} - {version} <= unknown, "it replaces only own unknown outcomes")
-        own = read._replace(live=[version])
-        request = yield from self.write_beside_others(own) if version.value else self.write()
-        copy = Version(version.value, self.key.kept_expiry(own), version.order, version.is_plain)
-        return request.is_stored and (copy, self.store(request, copy, read.versions))
-
     def replace_only_sibling(self, version, ttl):
-        """Like `replace_unknown_outcomes`, for a late plain put that has left one other value."""
+        """Write a late plain put again. If that is stored, return the copy and its siblings."""
         read = self.key.read()
         request = yield from self.write_if_unchanged(read)
         if not request.is_stored and not request.is_final:
