@@ -169,6 +169,15 @@ def test_unread_siblings_may_remain() -> None:
     assert len(findings_with(reads=True).false_siblings) == 1
 
 
+def test_a_plain_write_may_keep_the_siblings_of_a_shared_key() -> None:
+    history = Scripted()
+    old, others = history.write(0, 1, 2), history.write(1, 1, 2)
+    history.read(0, 3, 4, old, others)
+    final = {0: [old, others, history.write(0, 5, 6)]}
+    assert verify.verify(history, final, has_plain_writes=True).good
+    assert verify.verify(history, final).false_siblings
+
+
 def test_a_false_sibling_in_a_read_during_the_run_is_found_too() -> None:
     history = Scripted()
     old, new = history.write(0, 1, 2), history.write(0, 3, 4)

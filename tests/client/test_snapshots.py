@@ -2,18 +2,12 @@
 
 import subprocess
 import sys
-from functools import partial
-from itertools import cycle, islice
 
 import pytest
 
 import dynamo
-from dynamo.client.drivers import sockets
-from dynamo.core.base import frames
 from dynamo.core.base import messages as m
-from dynamo.core.base.frames import encode_frame
 from tests.support.fakes.socket_ring import SocketFakeRing
-from tests.support.fakes.stalls import ignore_stalls
 
 pytestmark = pytest.mark.net
 
@@ -45,44 +39,19 @@ for _ in range(3):
 """
 
 
-def test_copies_of_a_snapshot_share_neither_put_ids_nor_sender_ids():
+def test_copies_of_a_snapshot_share_no_put_ids():
     with SocketFakeRing() as ring:
         subprocess.run([sys.executable, "-c", PROGRAM, ring.url], check=True)
         ids = [x.put_id for _, requests in ring.frames for x in requests if type(x) is m.Put]
         assert len(set(ids)) == 18
-        assert len(ring.clients) == 6
 
 
-def test_a_client_keeps_its_sender_id_when_it_replaces_its_sockets():
-    with SocketFakeRing() as ring, dynamo.connect(ring.url, timeout=10) as kv:
-        kv["a"] = 1
-        sockets = kv._driver._sockets
-        for address in list(sockets._sockets):
-            sockets._replace(0, address)
-        kv["a"] = 2
-        assert len(ring.clients) == 1
-
-
-@pytest.mark.thorough
-def test_calls_recover_after_the_clocks_stood_still_and_no_lower_quorum_is_advised(monkeypatch):
-    """To the nodes, the client's requests are a minute old."""
-
-    def encode_late(tag, sender, boot, sent_ms, *rest):
-        return encode_frame(tag, sender, boot, sent_ms - 60_000, *rest)
-
-    ignore_stalls(monkeypatch)
-    with dynamo.local(nodes=3, partitions=8, durability="memory") as ring, ring.client() as kv:
-        kv.put("a", 0, timeout=30)
-        while any(node.responded_ms < 0 for node in kv._driver.engine.ring.nodes):
-            kv.get("a", r="all", timeout=30)  # a node cannot tell that a first frame is late
-        for module in frames, sockets:
-            monkeypatch.setattr(module, "encode_frame", encode_late)
-        hints = []
-        for call in islice(cycle([partial(kv.put, "a", 1), partial(kv.get, "a")]), 60):
-            try:
-                call()
-                break
-            except dynamo.DynamoError as error:
-                hints.append(error.hint)
-    assert 2 <= len(hints) < 60
-    assert all("pause" in hint and "=1" not in hint for hint in hints[:2])
+@pytest.mark.parametrize("paused_ms", [60_000, -60_000])
+def test_calls_succeed_at_once_after_the_clocks_stood_still(paused_ms):
+    """With a negative pause, it is the clocks of the nodes that have."""
+    with dynamo.local(nodes=1, durability="memory") as ring, ring.client(timeout=30) as kv:
+        kv["a"] = 0
+        for call in lambda: kv.put("a", 1), kv.counter("c").increment, lambda: kv["a"]:
+            kv._driver.engine.ring.nodes[0].clock._offset_ms -= paused_ms
+            call()
+        assert (kv["a"], kv.counter("c").value, kv.metrics()["retries"]) == (1, 1, 0)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 import dynamo
+from dynamo.core.base import messages as m
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
+from tests.support.rings.simulated.connections import primary_of
 
 
 def test_repeating_a_timed_out_put_creates_no_conflict() -> None:
@@ -146,3 +149,63 @@ def test_a_request_replaces_its_own_write_with_an_unknown_outcome():
             kv["k"] = 2
         kv["k"] = 3
     assert kv.read("k").siblings == [3]
+
+
+@pytest.mark.parametrize("has_read", [False, True])
+@pytest.mark.parametrize("situation", ["alone", "beside another value", "appears late"])
+def test_the_next_put_replaces_a_timed_out_put_without_a_further_request(situation, has_read):
+    with Ring(nodes=3, seed=1, partitions=1) as ring:
+        kv, other = ring.client(timeout=3), ring.client(timeout=3)
+        kv["k"] = "start"
+        assert not has_read or kv["k"] == "start"
+        ring.partition([primary_of(ring)])
+        with pytest.raises(dynamo.QuorumTimeout):
+            kv.put("k", "timed out", w=3, sloppy=False, timeout=0.1)
+        if situation != "appears late":
+            ring.heal()
+            ring.wait_converged()
+        theirs = ["theirs"] if situation == "beside another value" else []
+        for value in theirs:
+            other.put("k", value, context=None)
+        stored = kv.metrics()["requests"]["put"]["ok"]
+        kv["k"] = "next"
+        assert kv.metrics()["requests"]["put"]["ok"] == stored + 1
+        ring.heal()
+        ring.wait_converged()
+        assert sorted(other.read("k", r="all").siblings) == ["next", *theirs]
+
+
+def test_a_put_does_not_replace_a_timed_out_change_of_a_value_that_it_has_not_read():
+    """Regression: the acknowledged addition of "theirs" was lost with the timed-out put."""
+    kv = FakeClient()
+    kv["k"] = ["first"]
+    old = kv.read("k")
+    kv.overtake("k", ["first", "theirs"])
+    kv.time_out("k", applied=True, op="put")
+    with pytest.raises(dynamo.QuorumTimeout):
+        kv.modify("k", lambda items: [*items, "timed out"])
+    kv.put("k", ["first", "mine"], context=old.context)
+    assert any("theirs" in items for items in kv.read("k").siblings)
+
+
+def test_a_timed_out_put_is_named_for_a_minute_and_then_once_more():
+    kv = FakeClient()
+    kv.time_out("k", applied=True, op="put")
+    with pytest.raises(dynamo.QuorumTimeout):
+        kv["k"] = 1
+    uncertain = kv._calls.callers.shared.uncertain
+    kv["k"] = 2
+    kv.advance(61)
+    assert uncertain.by_key
+    kv["k"] = 3
+    assert not uncertain.by_key
+
+
+@pytest.mark.parametrize("ids", [(b"short",), (bytes(16),) * 9])
+def test_a_put_that_names_invalid_ids_is_rejected(ids):
+    with Ring(nodes=3) as ring, ring.client() as kv:
+        params = replace(kv._calls.put_params(payload=b"v"), replaces=ids)
+        op = kv._calls.put_op(b"\x07defaultk", kv._calls.deadline_ms(), params, b"")
+        kv._calls.driver.transport.begin(op, lambda op: None)
+        ring.wait(lambda: op.done)
+        assert op.failure[1].code == m.INVALID

@@ -96,15 +96,18 @@ def check(
         )
     else:
         final = read(lambda driver, key: driver.read(key)).items()
+        tags = {key: [identify(workload, key, value) for value in held] for key, held in final}
         findings = verify(
-            history, {k: [identify(workload, k, v) for v in held] for k, held in final}
+            history, tags, has_plain_writes=workload.kinds - {"read", "scan"} != {"modify"}
         )
     if len(keys) < len(written):
         findings.note = f"The keys are a random sample of {len(written):,}."
     return findings
 
 
-def verify(history: History, final: Mapping[int, list[Tag]]) -> CheckResult:
+def verify(
+    history: History, final: Mapping[int, list[Tag]], has_plain_writes: bool = False
+) -> CheckResult:
     """Check a history of plain values. `final` holds each key's values after the run."""
     writes, reads = sum(map(len, history.writes.values())), sum(map(len, history.reads.values()))
     findings = CheckResult(len(final), writes, reads, sum(len(tags) > 1 for tags in final.values()))
@@ -135,7 +138,7 @@ def verify(history: History, final: Mapping[int, list[Tag]]) -> CheckResult:
         present = {each for tag in tags for each in candidates(key, tag)}
         lost = _lost(history, present, by_key[key])
         findings.lost += [f"key {key} lost the acknowledged write {tag}" for tag in lost]
-    seen = _seen_by_writers(history, {key for key, _ in siblings})
+    seen = _seen_by_writers(history, {key for key, _ in siblings}, has_plain_writes)
     pairs = {(k, old, new) for k, tags in siblings for new in tags for old in seen[new] & tags}
     findings.false_siblings = [
         f"key {key} held {old} next to {new}, whose writer had seen it"
@@ -184,11 +187,14 @@ class _Access(NamedTuple):
     tags: list[Tag]  # the values written or read
 
 
-def _seen_by_writers(history: History, keys: set[int]) -> dict[Tag, set[Tag]]:
+def _seen_by_writers(
+    history: History, keys: set[int], has_plain_writes: bool
+) -> dict[Tag, set[Tag]]:
     """For each write to these keys, return the values that its writer had certainly seen.
 
     They are those of the writer's previous access to the key, unless that overlapped another. If
-    the key has several writers, it must also have been read, because unread siblings are kept.
+    the key has several writers, it must also have been read, because unread siblings are kept. A
+    plain write keeps them even then.
     """
     accesses: dict[int, dict[int, list[_Access]]] = {key: defaultdict(list) for key in keys}
     order: dict[int, list[float]] = {}
@@ -208,6 +214,8 @@ def _seen_by_writers(history: History, keys: set[int]) -> dict[Tag, set[Tag]]:
     seen: dict[Tag, set[Tag]] = defaultdict(set)
     for by_writer in accesses.values():
         shared = sum(any(access.is_write for access in own) for own in by_writer.values()) > 1
+        if shared and has_plain_writes:
+            continue
         for writer, own in by_writer.items():
             busy_until = since = -inf
             for last, this in pairwise(sorted(own)):
