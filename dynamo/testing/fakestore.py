@@ -168,7 +168,7 @@ class FakeStore:
         if isinstance(decision, Refuse):
             raise Refusal(decision.code, decision.text)
         if not isinstance(decision, Store):
-            return self._conflict(key, row.clock, wall_ms)
+            return self._conflict(request, row.clock, wall_ms)
         expires_ms = requested_expiry_ms(request, wall_ms) if request.ttl_ms else 0
         value = value_to_store(
             (put_id, kind, wall_ms, expires_ms, request.value),
@@ -193,8 +193,9 @@ class FakeStore:
         response = self._stored(key, clock, request.w, context, put_id, wall_ms)
         return replace(response, values=response_values([value])) if flags & m.EDIT else response
 
-    def _conflict(self, key: bytes, clock: dvv.Clock, wall_ms: int) -> m.Conflict:
-        visible = self._live(key, clock, wall_ms)
+    def _conflict(self, request: m.Put, clock: dvv.Clock, wall_ms: int) -> m.Conflict:
+        key = request.key
+        visible = dvv.not_superseded(self._live(key, clock, wall_ms), request.replaces)
         return m.Conflict(
             req=0,
             context=seal(_SECRET, key, clock),

@@ -173,7 +173,7 @@ def test_a_plain_write_may_keep_the_siblings_of_a_shared_key() -> None:
     history = Scripted()
     old, others = history.write(0, 1, 2), history.write(1, 1, 2)
     history.read(0, 3, 4, old, others)
-    final = {0: [old, others, history.write(0, 5, 6)]}
+    final = {1: [old, others, history.write(0, 5, 6)]}
     assert verify.verify(history, final, has_plain_writes=True).good
     assert verify.verify(history, final).false_siblings
 

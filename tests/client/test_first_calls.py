@@ -42,6 +42,8 @@ class Handshakes:
         self.asked_at: dict[tuple[str, int], str] = {}
         self.sent: list[tuple[str, m.Message]] = []
         self.line.take_outgoing, self.line.receive = self.take_outgoing, self.receive
+        self.addresses: dict[str, str] = {}  # the last that was used for each node
+        self.line.stamp = lambda name: self.engine.stamp(self.world.now_ms, self.addresses[name])
 
     def take_outgoing(self) -> list[tuple[str, list[m.Message]]]:
         frames = []
@@ -52,6 +54,7 @@ class Handshakes:
                     self.engine.unsent(self.world.now_ms, address, messages)
                     continue
                 name = self.names[address]
+                self.addresses[name] = address
                 frames.append((name, messages))
                 self.sent += [(name, message) for message in messages]
                 self.asked_at |= {(name, message.req): address for message in messages}
@@ -73,6 +76,7 @@ class Handshakes:
         address = self.asked_at[frame.sender, frame.body[0].req]
         if node := self.engine.discovery.nodes.get(address):
             node.name = frame.sender
+            node.clock.on_frame(now_ms, frame.boot, frame.sent_ms)
         # A node may respond in either order, and the ring is of least help if it comes last.
         responses = sorted(frame.body, key=lambda response: type(response) is m.RingIs)
         self.engine.handle(now_ms, address, responses, b"ring tag")

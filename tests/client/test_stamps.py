@@ -42,18 +42,20 @@ def test_a_new_client_writes_to_every_node_without_a_rejection(delay_ms):
         ring.advance(3)
         kv = ring.client(timeout=5)
         ring.world.network.slow(line_of(kv).name, delay_ms)
-        coordinators = {kv.put(f"k{number}", 1).nodes[0] for number in range(30)}
+        coordinators = {kv.put(f"k{number}", 1).acked_by[0] for number in range(30)}
         assert len(coordinators) > 1
         assert rejected_stamps(ring) == 0
         assert not any(host.node.stats["late_puts"] for host in ring.world.hosts.values())
 
 
-@pytest.mark.parametrize("via", [None, "n1", "n2", "n3", "n4"])
+@pytest.mark.parametrize("is_forwarded", [False, True])
 @pytest.mark.parametrize("paused_ms", [-60_000, 950, 1_500, 60_000])
 @pytest.mark.parametrize("call", CALLS)
-def test_calls_succeed_after_a_clock_has_stood_still(call, paused_ms, via):
-    """With a negative pause, it is the clocks of the nodes that have. One `via` node forwards."""
-    with Ring(nodes=4, seed=1, partitions=1) as ring, ring.client(via=via) as kv:
+def test_calls_succeed_after_a_clock_has_stood_still(call, paused_ms, is_forwarded):
+    """With a negative pause, it is the clocks of the nodes that have."""
+    with Ring(nodes=4, seed=1, partitions=1) as ring:
+        (outsider,) = set(ring.world.hosts) - set(ring.world.table.owners(0))
+        kv = ring.client(via=outsider if is_forwarded else None)
         kv["k"] = 1
         for node in line_of(kv).engine.ring.nodes:
             node.clock._offset_ms -= paused_ms
@@ -68,7 +70,7 @@ def test_calls_succeed_after_a_restart_that_an_idle_client_has_not_noticed(call)
         for name in ring.world.hosts:
             ring.world.end(name)
             ring.world.start(name)
-        ring.advance(600)
+        ring.advance(3)
         assert CALLS[call](kv)
         assert kv.metrics()["retries"] == 0
 
@@ -107,7 +109,7 @@ def test_a_rejection_says_nothing_about_an_earlier_attempt():
     harness = EngineHarness()
     op = harness.put()
     harness.sent()
-    harness.wait(op.retry_at_ms - harness.now)
+    harness.wait(400)
     ((address, retry),) = [x for x in harness.sent() if type(x[1]) is m.Put]
     reject(harness, address, retry)
     assert op.maybe_applied

@@ -172,7 +172,8 @@ def test_the_next_put_replaces_a_timed_out_put_without_a_further_request(situati
         assert kv.metrics()["requests"]["put"]["ok"] == stored + 1
         ring.heal()
         ring.wait_converged()
-        assert sorted(other.read("k", r="all").siblings) == ["next", *theirs]
+        expected = ["next", *theirs] if has_read else ["next"]
+        assert sorted(other.read("k", r="all").siblings) == expected
 
 
 def test_a_put_does_not_replace_a_timed_out_change_of_a_value_that_it_has_not_read():

@@ -320,12 +320,15 @@ class Oracle:
     def name(self, write: Write, other: Write) -> None:
         """Record that a write replaces another by its id, as it would a second dot of a put.
 
-        What that one has replaced is gone only if it was stored first.
+        What that one has replaced is gone only if it was stored first. A CONFLICT does not list it,
+        although its context covers it.
         """
         other.anew = True
         write.named |= other.bit
         write.past |= other.bit
         self._keys[write.key].perhaps |= other.past & ~write.past
+        if other.status != OK:
+            self._keys[write.key].perhaps |= other.bit
 
     def _may_be_superseded_copy(self, uid: str) -> bool:
         """Whether a value may be the second dot of a superseded put, which nodes discard (D5)."""
