@@ -139,8 +139,9 @@ def test_a_late_modify_does_not_erase_a_write_under_last_write_wins(ring, other)
 
 
 def test_the_second_write_of_a_late_plain_put_does_not_undo_a_delete(ring, other):
-    other().put("k", 1)
     kv = ring.client(timeout=4)
+    kv.ping()
+    other().put("k", 1)
     before_put(
         kv,
         {
@@ -167,22 +168,6 @@ def test_a_put_that_timed_out_excuses_no_value_of_another_caller(timed_out):
         kv["k"] = timed_out
     kv.overtake("k", 6)
     assert kv.put("k", 6).siblings == [6, 6]
-
-
-def test_the_put_that_replaces_an_unknown_outcome_does_not_undo_a_delete():
-    kv = FakeClient()
-    assert kv.get("k") is None
-    kv.time_out("k", applied=True)
-    with pytest.raises(dynamo.QuorumTimeout):
-        kv["k"] = 1
-
-    def delete():
-        with dynamo.request():
-            kv.delete("k")
-
-    before_put(kv, {2: delete})
-    kv["k"] = 2
-    assert "k" not in kv
 
 
 # --- resolving

@@ -40,8 +40,10 @@ def store(ring, *values):
 @pytest.mark.parametrize("values", [[FIRST], [FIRST, SECOND]], ids=["one value", "siblings"])
 @pytest.mark.parametrize("call", [("delete", "k"), ("put", "k", "new")], ids=["delete", "put"])
 def test_a_write_without_a_read_receives_only_previews(ring, received, values, call):
+    kv = ring.client()
+    kv.ping()  # so that the values are too new for an overwrite in one round
     store(ring, *values)
-    getattr(ring.client(), call[0])(*call[1:])
+    getattr(kv, call[0])(*call[1:])
     assert received[m.Conflict] == [PREVIEW_BYTES * len(values)]
 
 

@@ -26,7 +26,7 @@ PLAIN_PUT = PutParams(flags=m.SLOPPY | m.PLAIN | m.RESERVE)
 KINDS = [x for x in vars(parameters).values() if x in Params.__subclasses__()]
 # The fields that come from the operation and its attempt, rather than from its parameters.
 HEADERS = {
-    m.Put: {"key", "ver", "phase", "mode", "context", "put_id", "attempt", "routing"},
+    m.Put: {"key", "ver", "phase", "mode", "context", "put_id", "attempt", "routing", "seen_ms"},
     m.Get: {"key", "ver", "phase"},
     m.Range: {"key"},
 }
@@ -36,6 +36,7 @@ NOT_COMPARED_IN_QUEUES = {"payload", "ttl_ms", "expires_ms", "reservation"}
 SERVED_BY_DIRECT_READS = {"r"}
 # These affect neither the choice of nodes nor the timers, or `ordinary_requests` applies them.
 ORDINARY = {"r", "w", "ttl_ms", "payload", "expires_ms", "stamp_ms", "reservation", "omit"}
+ORDINARY |= {"replaces"}
 ORDINARY_FLAGS = {
     m.Get: m.SLOPPY | m.ALLOW_LOST,
     m.Put: m.SLOPPY
@@ -82,6 +83,7 @@ def test_the_state_of_a_put_reaches_the_wire():
     op.put_id, op.routing = b"id", m.PREFERRED
     sent = {name: x for name, x in asdict(request_of(op)).items() if name in HEADERS[m.Put]}
     assert sent == {
+        "seen_ms": 0,  # set when it is sent
         "key": KEY,
         "ver": 2,
         "phase": 0,

@@ -11,6 +11,7 @@ import pytest
 import dynamo
 import dynamo.sim
 from dynamo.testing import FakeClient
+from tests.support.rings.simulated.connections import held
 
 
 @pytest.fixture
@@ -126,7 +127,9 @@ def test_a_writer_replaces_the_second_copy_of_its_resent_put(last: str) -> None:
         kv.get("k")
         ring.partition([first])
         kv["k"] = "resent"  # `first` stores it too, and gets no acknowledgement
-        kv["k"] = "second"
+        with held(ring, kv, first):
+            kv["k"] = "second"
+            ring.advance(3)
         heal_with_empty_disks(ring, others)  # only they knew that the put was replaced
         assert "resent" in ring.client().read("k", r="all").siblings
         if last == "delete":

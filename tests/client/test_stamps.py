@@ -124,16 +124,16 @@ def test_a_response_that_is_read_late_does_not_make_stamps_old():
     clock = NodeClock()
     clock.on_frame(100, 7, 5_000)
     clock.on_frame(900, 7, 5_010)
-    assert clock.stamp(1_000, 3) == (stamped_boot(7), 5_903)
+    assert clock.stamp(1_000, 8, 3) == (stamped_boot(7), 5_903)
     assert clock.seen_ms == 5_010
     clock.on_rejection(900)
-    assert clock.stamp(1_000, 0) == (stamped_boot(7), 5_110)
+    assert clock.stamp(1_000, 0, 3) == (stamped_boot(7), 5_110)
 
 
 def test_another_node_can_report_a_clock_but_not_what_the_client_has_seen():
     clock = NodeClock()
-    clock.on_report(100, 7, 5_000)
-    assert (clock.stamp(110, 0), clock.seen_ms) == ((stamped_boot(7), 5_010), 0)
+    clock.on_report(100, 7, 5_000, 2)
+    assert (clock.stamp(110, 0, 9), clock.seen_ms) == ((stamped_boot(7), 5_012), 0)
     clock.on_frame(200, 7, 4_000)
-    clock.on_report(200, 8, 9_000)
-    assert clock.stamp(210, 0) == (stamped_boot(7), 4_010)
+    clock.on_report(200, 8, 9_000, 2)
+    assert clock.stamp(210, 1, 9) == (stamped_boot(7), 4_011)

@@ -369,8 +369,8 @@ class Engine:
         it may have forgotten.
         """
         node, ring = self._nodes[address], self.discovery.ring
-        added_ms = 0 if ring is None else min(node.round_trip_ms, ring.timeout_ms_max // 2)
-        return node.clock.stamp(now_ms, added_ms)
+        added_ms_max = 0 if ring is None else ring.timeout_ms_max // 2
+        return node.clock.stamp(now_ms, node.round_trip_ms, added_ms_max)
 
     def frame(self, now_ms: int, address: str, messages: list[Message]) -> bytes:
         """Encode one batch from `outgoing`."""

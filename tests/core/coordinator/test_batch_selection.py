@@ -21,7 +21,7 @@ from tests.support.rings.manual.paired import REPLICAS, PairedManualRing, one_pa
 SAFE_FLAGS = (m.ALLOW_LOST, m.SLOPPY, m.PLAIN, m.RESERVE, m.IF_SAME, m.NO_TTL, m.ALWAYS_AVAILABLE)
 SAFE_FIELDS = (
     *("req", "timeout_ms", "key", "ver", "phase", "mode", "context", "put_id", "w", "flags"),
-    *("ttl_ms", "value", "expires_ms", "reservation", "routing", "omit"),
+    *("ttl_ms", "value", "expires_ms", "reservation", "routing", "omit", "seen_ms"),
 )
 
 
@@ -76,12 +76,13 @@ def test_only_the_declared_flags_are_batched(manual_ring):
 
 @pytest.mark.parametrize("field", [x for x in m.Put.__struct_fields__ if x not in SAFE_FIELDS])
 def test_a_put_with_an_undeclared_field_is_not_batched(manual_ring, field):
-    assert batched(manual_ring, new_puts(manual_ring, 2, **{field: 1})) == 0
+    option = {field: (bytes(16),) if field == "replaces" else 1}
+    assert batched(manual_ring, new_puts(manual_ring, 2, **option)) == 0
     first, second, third = manual_ring.keys_of("n1", 3, b"other")
     puts = [
         manual_ring.new_put(first),
         manual_ring.new_put(second),
-        manual_ring.new_put(third, **{field: 1}),
+        manual_ring.new_put(third, **option),
     ]
     assert batched(manual_ring, puts) == 2
 

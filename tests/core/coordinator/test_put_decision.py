@@ -37,7 +37,7 @@ UNREAD, IF_EXISTS = replace(PLAIN, is_unread=True), Intent(Action.IF_EXISTS)
 TOUCH, REWRITE = replace(IF_SAME, read_ms=READ_MS), Intent(Action.REWRITE, read_ms=READ_MS)
 CONFLICT, NEED_ROW = Defer.CONFLICT, Defer.NEED_ROW
 
-# The row and the facts about it, the put and its context, and the decision or the code of a refusal.
+# The row and what is known, the put and its context, and the decision or the code of a refusal.
 TABLE = [
     ("empty", "", OVERWRITE, NONE, Store(NONE)),
     ("read", "", OVERWRITE, SEEN, Store(SEEN)),
