@@ -405,7 +405,7 @@ def positional_messages(modules: Sources) -> list[str]:
         if layer(name) == "sim":
             continue
         builders = {f"{module}.{kind}" for module in ("m", "messages") for kind in MESSAGES}
-        builders |= {"PutOptions", "self.kind", "op.kind", *(f"{x}Params" for x in MESSAGES)}
+        builders |= {"self.kind", "op.kind", *(f"{x}Params" for x in MESSAGES)}
         for node in import_nodes(text):
             if (getattr(node, "module", None) or "").endswith("messages"):
                 builders |= {x.asname or x.name for x in node.names if x.name in MESSAGES}

@@ -25,6 +25,7 @@ from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
+from dynamo.core.coordinator.requests import Rejected
 from dynamo.testing.fakestore import (
     ADDRESSES,
     CONFIG,
@@ -32,7 +33,6 @@ from dynamo.testing.fakestore import (
     PARTITIONS,
     WALL_ORIGIN_MS,
     FakeStore,
-    Refusal,
 )
 from dynamo.testing.fakewaits import Alarm, FakeWaits
 
@@ -247,7 +247,7 @@ class FakeTransport:
     def _apply(self, op: Op) -> None:
         try:
             op.response = self.store.perform(op, WALL_ORIGIN_MS + self.clock.at_ms)
-        except Refusal as refusal:
+        except Rejected as refusal:
             op.error = self.refused(op, refusal.code, str(refusal))
 
     def _note(self, op: Op) -> None:

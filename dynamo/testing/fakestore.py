@@ -19,18 +19,11 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.cluster import buckets
-from dynamo.core.cluster.items import Properties
-from dynamo.core.cluster.membership_ops import Refusal as Unwanted
+from dynamo.core.cluster.items import NEWEST, Properties
+from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import storage_key
 from dynamo.core.coordinator.editing import Edit
-from dynamo.core.coordinator.put_decision import (
-    BucketRules,
-    Refuse,
-    Row,
-    Store,
-    decide,
-    value_to_store,
-)
+from dynamo.core.coordinator.put_decision import Row, Store, decide, value_to_store
 from dynamo.core.coordinator.requests import Rejected, response_values
 from dynamo.core.coordinator.updates import CrdtUpdate, check_plain
 from dynamo.core.coordinator.writes import requested_expiry_ms
@@ -50,14 +43,6 @@ _SECRET = b"a secret of clients that fake."
 _ACTOR = b"fake00000000"
 
 
-class Refusal(Exception):
-    """A request was rejected without effect. Carries a `Failed` code and a message."""
-
-    def __init__(self, code: int, text: str) -> None:
-        super().__init__(text)
-        self.code = code
-
-
 class FakeStore:
     """Full key -> clock, and the properties of buckets."""
 
@@ -69,7 +54,7 @@ class FakeStore:
         self._applied: dict[bytes, None] = {}  # put ids, since a put may take several rounds
 
     def perform(self, op: Op, wall_ms: int) -> Message:
-        """Return the response to an operation, or raise `Refusal`."""
+        """Return the response to an operation, or raise `Rejected`."""
         if op.kind is m.Status:
             return self._status()
         if op.kind is m.Change:
@@ -84,14 +69,11 @@ class FakeStore:
         request = op.request(req=0, now_ms=0, version=0, timeout_ms_max=1, attempt=0, flags=0)
         assert isinstance(request, (m.Put, m.Get)), "the other kinds are handled above"
         if why := buckets.mismatch(properties, request):
-            raise Refusal(m.WRONG_TYPE, why)
+            raise Rejected(m.WRONG_TYPE, why)
         request = buckets.with_defaults(properties, request, len(NAMES))
         if isinstance(request, m.Get):
             return self._get(request, wall_ms)
-        try:
-            return self._put(request, wall_ms)
-        except Rejected as error:
-            raise Refusal(error.code, error.text) from None
+        return self._put(request, properties, wall_ms)
 
     def _status(self) -> Message:
         """Report convergence: one dictionary represents all replicas."""
@@ -105,7 +87,7 @@ class FakeStore:
             name, made = buckets.apply_change(
                 self._properties, len(NAMES), msgspec.json.decode(op.params.body)
             )
-        except Unwanted as refusal:
+        except Refusal as refusal:
             return m.Changed(req=0, done=0, body=msgspec.json.encode(refusal.report()))
         self._properties[name] = made
         return m.Changed(req=0, done=1, body=msgspec.json.encode(buckets.bucket_report(name, made)))
@@ -150,36 +132,26 @@ class FakeStore:
         keys = list(islice(live, span.limit))
         return m.RangeIs(req=0, keys=keys, upto=keys[-1] if len(keys) == span.limit else b"")
 
-    def _put(self, request: m.Put, wall_ms: int) -> Message:
+    def _put(self, request: m.Put, bucket: Properties, wall_ms: int) -> Message:
         key, put_id, flags, intent = request.key, request.put_id, request.flags, intent_of(request)
         assert intent is not None, "the client builds only valid puts"
-        row = Row(self._rows.get(key, []), wall_ms)
+        row = Row(self._rows.get(key, []), wall_ms, CONFIG.siblings_max)
         try:
             given = unseal(_SECRET, key, request.context)
         except Malformed as error:
-            raise Refusal(m.BAD_CONTEXT, str(error)) from None
+            raise Rejected(m.BAD_CONTEXT, str(error)) from None
         if put_id in self._applied:
             return self._stored(key, row.clock, request.w, given, put_id, wall_ms)
-        ttl_ms = buckets.properties_of(self._properties, key).ttl_ms
-        bucket = BucketRules(self._keeps_newest(key), ttl_ms, CONFIG.siblings_max)
-        builder = self._builder(request, given, wall_ms)
+        builder = self._builder(request, given, bucket, wall_ms)
         kind = dvv.CRDT if intent.action is Action.UPDATE else check_plain(request.value, flags)
         decision = decide(row, intent, given, bucket)
-        if isinstance(decision, Refuse):
-            raise Refusal(decision.code, decision.text)
+        if isinstance(decision, Rejected):
+            raise decision
         if not isinstance(decision, Store):
             return self._conflict(request, row.clock, wall_ms)
         expires_ms = requested_expiry_ms(request, wall_ms) if request.ttl_ms else 0
-        value = value_to_store(
-            (put_id, kind, wall_ms, expires_ms, request.value),
-            request,
-            intent,
-            row=row,
-            context=given,
-            decision=decision,
-            bucket=bucket,
-            ttl_start_ms=wall_ms,
-        )
+        value = put_id, kind, wall_ms, expires_ms, request.value
+        value = value_to_store(value, row, intent, decision, bucket, wall_ms)
         context = decision.context
         if builder is not None:
             context = builder.prepare(row.clock)
@@ -205,8 +177,7 @@ class FakeStore:
         )
 
     def _expiry_origin(self, key: bytes, visible: list[dvv.Value], wall_ms: int) -> int:
-        default_ms = buckets.properties_of(self._properties, key).ttl_ms
-        return expiry_origin(visible, default_ms, wall_ms)
+        return expiry_origin(visible, buckets.properties_of(self._properties, key).ttl_ms, wall_ms)
 
     def _stored(
         self,
@@ -237,16 +208,16 @@ class FakeStore:
         self._put_ids += 1
         return self._put_ids.to_bytes(16, "big")
 
-    def _builder(self, request: m.Put, given: dvv.Context, wall_ms: int) -> dvv.ValueBuilder | None:
+    def _builder(
+        self, request: m.Put, given: dvv.Context, bucket: Properties, wall_ms: int
+    ) -> dvv.ValueBuilder | None:
         """Return the value builder for an update or a last-write-wins put, else None."""
-        key, flags, payload = request.key, request.flags, request.value
+        flags, show = request.flags, partial(self._live, request.key, wall_ms=wall_ms)
+        if flags & m.EDIT:
+            return Edit(request.value, given, CONFIG.value_bytes_max, show, bucket.ttl_ms)
         if flags & m.UPDATE:
-            show = partial(self._live, key, wall_ms=wall_ms)
-            if flags & m.EDIT:
-                default_ms = buckets.properties_of(self._properties, key).ttl_ms
-                return Edit(payload, given, CONFIG.value_bytes_max, show, default_ms)
-            return CrdtUpdate(payload, given, CONFIG.value_bytes_max, show)
-        if not self._keeps_newest(key):
+            return CrdtUpdate(request.value, given, CONFIG.value_bytes_max, show)
+        if bucket.conflicts != NEWEST:
             return None
         if flags & m.DELETE and request.stamp_ms > 0:
             return last_write_wins.BackdatedDelete(given, request.stamp_ms)

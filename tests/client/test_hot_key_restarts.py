@@ -11,7 +11,7 @@ import dynamo
 import dynamo.sim
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.failback import FAILBACK_MS
-from dynamo.core.coordinator.put_options import PutOptions
+from dynamo.core.coordinator.put_options import is_satisfied_by
 from dynamo.embedded.pidfile import until
 
 pytestmark = pytest.mark.thorough
@@ -51,11 +51,11 @@ def test_a_put_that_needs_every_replica_is_not_acknowledged_through_another(opti
     ids=str,
 )
 def test_only_puts_with_equal_options_share_an_outcome(change):
-    usual = PutOptions(mode=m.AUTO, flags=PLAIN, w=0, pw=0, sites=0)
+    usual = m.Put(1, 1, b"k", 0, 0, m.AUTO, b"", bytes(16), 0, 0, 0, PLAIN, 0, b"v")
     other = replace(usual, **change)
-    assert other.is_satisfied_by(other)
-    assert not other.is_satisfied_by(usual)
-    assert not usual.is_satisfied_by(other)
+    assert is_satisfied_by(other, other)
+    assert not is_satisfied_by(other, usual)
+    assert not is_satisfied_by(usual, other)
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from dynamo.client import merge as merges
 from dynamo.client.calls import deleting, writing
-from dynamo.client.calls.batch import MISSING, Flow
+from dynamo.client.calls.batch import MISSING, Flow, Key
 from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteArgs
 from dynamo.client.calls.forcing import keeps_both_changes, keeps_equal_changes
 from dynamo.client.calls.merging import refuse_coroutine
@@ -34,11 +34,9 @@ from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.params import PutParams
 from dynamo.client.unknown_fields import inherit
 from dynamo.core.base import messages as m
-from dynamo.core.base.sort_keys import SortKey
 from dynamo.core.quorum.levels import is_degradable
 from dynamo.core.values.intents import Action
 
-Key = SortKey
 MUTABLE = (list, dict, set)
 AWAIT_OUTSIDE = (
     "Define it with `def`, also for an asyncio client, and await what it needs before modify(). "
@@ -129,7 +127,7 @@ def modify(
     contexts = calls.context_cache()
     yield from send(calls, repeat, contexts)
     if type(repeat.response) is m.PutOk:  # otherwise the change is still stored
-        writing.record_write(calls, key, op.key, repeat, repeat.response, contexts)
+        writing.record_write(calls, key, repeat, contexts)
     return value
 
 
@@ -256,17 +254,15 @@ def read_modify_write(
         if is_last_write_wins or not may_force(conflict, op.maybe_applied):
             raise _overtaken(op, rounds)
         if op.maybe_applied:  # choosing again could apply the change twice
-            return next_round(op, Action.REPLACE, op.context, op.flags)
+            return next_round(op, Action.REPLACE, op.context)
         return attempt(conflict, Action.REWRITE)
 
     op = yield from send(calls, first, contexts, choose_again)
     if op.kind is m.Get or type(response_of(op)) is m.Conflict:
         return None
-    if op.flags & m.DELETE:
-        op = yield from deleting.remove_read_changes(calls, key, op)
-    response = response_of(op)
-    writing.record_write(calls, key, full, op, response, contexts)
-    return (op, response) if response.values else None
+    op = yield from deleting.remove_read_changes(calls, key, op)
+    writing.record_write(calls, key, op, contexts)
+    return (op, response_of(op)) if op.response.values else None
 
 
 def _overtaken(op: Op, rounds: int) -> Overtaken:

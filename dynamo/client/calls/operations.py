@@ -286,7 +286,7 @@ def _overwrite_with_expiry(
     target = conditional.Target(calls.full_key(key), params, until)
     if (op := (yield from conditional.write_if(calls, target, decide))) is None:
         return None
-    return writing.record_write(calls, key, op.key, op, response_of(op), contexts, False)
+    return writing.record_write(calls, key, op, contexts, False)
 
 
 # --- batches --------------------------------------------------------------------------------------

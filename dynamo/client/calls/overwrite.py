@@ -1,15 +1,13 @@
 """Puts by a caller that has not read the key. They overwrite the current value.
 
-The coordinator replaces a single value at once if it was there when the coordinator last responded
-to this client (see `core.coordinator.put_decision`). Otherwise the put takes two rounds:
+Unless the coordinator may replace it at once (see `put_decision`), that takes two rounds:
 
     PUT v, with the last known context       the node holds a newer x: CONFLICT, with x
     PUT v, with the context of x             stored, replacing x
 
-A delayed message thus cannot overwrite later writes. Concurrent overwrites wait for the second
-round (see `core.coordinator.reservations`). With several coordinators, the rounds continue until
-about a quarter of the timeout is left. The put is then stored with the last context, at worst as a
-sibling of newer writes.
+Concurrent overwrites wait for the second round (see `reservations`). With several coordinators, the
+rounds continue until about a quarter of the timeout is left. The put is then stored with the last
+context, at worst as a sibling of newer writes.
 
 A coordinator that lags behind the other replicas accepts a put without replacing the current value.
 The acknowledgement then lists both, and the client writes its value again, as a new put:

@@ -94,9 +94,10 @@ def is_last_round(op: Op, began_ms: int) -> bool:
     )
 
 
-def next_round(op: Op, action: Action, context: bytes, flags: int) -> Op:
-    """Build the next round of the same put."""
-    following = next_put(op, action, context, replace(op.params, flags=flags))
+def next_round(op: Op, action: Action, context: bytes, flags: int | None = None) -> Op:
+    """Build the next round of the same put, with other `flags` if they are given."""
+    params = op.params if flags is None else replace(op.params, flags=flags)
+    following = next_put(op, action, context, params)
     following.put_id = op.put_id
     if op.maybe_applied:
         following.sent = op.sent  # makes the coordinator look for the put id first

@@ -16,9 +16,6 @@ cache. A read that began before a put finished does not replace that put's conte
 next write would become a sibling of the previous one. Overlapping puts are kept in `own_puts`, for
 each request or session, and together for the threads and tasks that use the same other one's read.
 
-Unknown outcomes. A put that got no response may have been stored, and none of the caller's contexts
-covers it. The next put replaces it by its id (see `uncertain_puts`).
-
 Partial contexts. A read that only fallback nodes served says nothing about the replicas' versions.
 A delete with its context would leave them in place, so it counts as a delete without a read.
 """

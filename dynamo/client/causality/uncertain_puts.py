@@ -52,12 +52,10 @@ class UncertainPuts:
 
     def ids(self, key: bytes, scope: int, caller: int | None, context: bytes) -> tuple[bytes, ...]:
         """Return the ids for a put. `caller` is None unless it replaces its caller's writes."""
-        return tuple(
-            put.put_id
-            for put in self.by_key.get(key, ())
-            if put.owner == (caller if put.is_acknowledged else scope)
-            if _covers(context, put.basis)
-        )
+        if (puts := self.by_key.get(key)) is None:
+            return ()
+        own = [put for put in puts if put.owner == (caller if put.is_acknowledged else scope)]
+        return tuple(put.put_id for put in own if _covers(context, put.basis))
 
     def forget(self, key: bytes, ids: tuple[bytes, ...], now_ms: int) -> None:
         """Drop the old ones among the puts that an acknowledged put has named."""

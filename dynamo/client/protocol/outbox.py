@@ -34,38 +34,31 @@ class Outbox:
 
     def add(self, op: Op | None, node: NodeState, flags: int = 0) -> Attempt:
         """Queue an attempt with a new request number. If `op` is None, it asks for the ring."""
-        self.last_req = req = self.last_req + 1
-        node.waiting[req] = item = Attempt(req, op, node, flags)
-        node.outbox.append(item)
-        self.nodes[node] = None
-        return item
+        return self._queue(Attempt(0, op, node, flags))
 
     def add_early(self, read: Op, node: NodeState) -> EarlyRead:
         """Queue a read for a seed, although the ring is not known yet."""
-        self.last_req = req = self.last_req + 1
-        node.waiting[req] = item = EarlyRead(req, read, node)
-        node.outbox.append(item)
-        self.nodes[node] = None
-        return item
+        return self._queue(EarlyRead(0, read, node))
 
     def add_check(self, read: Op, write: Op, node: NodeState) -> None:
         """Queue a read that checks a node's release for a write."""
-        self.last_req = req = self.last_req + 1
-        node.waiting[req] = item = ReleaseCheck(req, read, write, node)
-        node.outbox.append(item)
-        self.nodes[node] = None
+        self._queue(ReleaseCheck(0, read, write, node))
 
     def add_again(self, item: Attempt) -> None:
         """Queue an attempt that had no effect, under a new request number."""
         node, old = item.node, item.req
-        self.last_req = item.req = req = self.last_req + 1
+        self._queue(item).sent = False
         if node.probe_req == old:
-            node.probe_req = req
+            node.probe_req = item.req
         if node.first_probe_req == old:
-            node.first_probe_req = req
-        item.sent, node.waiting[req] = False, item
-        node.outbox.append(item)
-        self.nodes[node] = None
+            node.first_probe_req = item.req
+
+    def _queue[T: Attempt](self, item: T) -> T:
+        self.last_req = item.req = self.last_req + 1
+        item.node.waiting[item.req] = item
+        item.node.outbox.append(item)
+        self.nodes[item.node] = None
+        return item
 
     def mark_sent(self, sent_ms: int) -> None:
         """Remove all attempts, because their requests were sent without the outbox."""

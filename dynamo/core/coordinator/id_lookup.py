@@ -218,7 +218,7 @@ class IdLookup:
 
     def _ask_fallbacks(self, op: PutOperation, row_lookup: RowLookup) -> None:
         """Ask further fallback nodes, and the silent replicas again, which may be reachable too."""
-        fallbacks = self._routing.fallbacks(op.partition) if op.options.flags & m.SLOPPY else []
+        fallbacks = self._routing.fallbacks(op.partition) if op.request.flags & m.SLOPPY else []
         unasked = [x for x in fallbacks if x not in row_lookup.fallbacks][: len(op.local.readers)]
         if unasked and 1 + len(row_lookup.responders) < op.quorum.w:
             row_lookup.fallbacks += unasked

@@ -1,13 +1,11 @@
-"""What the caller of a put asked for. The progress of the write is in `put_state`."""
+"""Compares the options of two puts of one key, which may then share their outcome."""
 
 from __future__ import annotations
-
-import msgspec
 
 from dynamo.core.base import messages as m
 
 # The fields of `messages.Put` that may differ between a put and one that overwrites it on a hot
-# key. Every other field must be in `PutOptions`, or the overwritten put would ignore it.
+# key. Every other field must be in `options_of`, or the overwritten put would ignore it.
 NOT_COMPARED = (
     *("req", "timeout_ms", "ver", "phase", "attempt", "reservation", "routing"),  # its delivery
     "seen_ms",  # like its context
@@ -18,35 +16,17 @@ NOT_COMPARED = (
 )
 
 
-class PutOptions(msgspec.Struct, frozen=True, gc=False):
-    """The options of `messages.Put`, after the bucket's defaults. A TTL is part of the value."""
-
-    mode: int
-    flags: int
-    w: int
-    pw: int
-    sites: int  # 0 for only the local site
-    replaces: tuple[bytes, ...] = ()
-
-    def is_satisfied_by(self, other: PutOptions) -> bool:
-        """Whether this put may count as overwritten by `other`, and share its outcome (C6).
-
-        All options must be equal. A weaker put would be acknowledged too early, and a stricter one
-        could fail where this one succeeds. The TTLs may differ, because an overwrite replaces the
-        expiry along with the value, unless it inherits the expiry.
-        """
-        is_plain = m.is_plain_overwrite(self.flags) and not self.flags & m.KEEP_TTL
-        return is_plain and self == other
+def options_of(request: m.Put) -> tuple[object, ...]:
+    """Return the options of a put. A TTL is part of its value, and one site is the default."""
+    return request.mode, request.flags, request.w, request.pw, request.sites or 1, request.replaces
 
 
-def options_of(request: m.Put) -> PutOptions:
-    """Return the options of a put, which have not been validated."""
-    sites = 0 if request.sites == 1 else request.sites
-    return PutOptions(
-        mode=request.mode,
-        flags=request.flags,
-        w=request.w,
-        pw=request.pw,
-        sites=sites,
-        replaces=request.replaces,
-    )
+def is_satisfied_by(request: m.Put, other: m.Put) -> bool:
+    """Whether a put may count as overwritten by `other`, and share its outcome (C6).
+
+    All options must be equal. A weaker put would be acknowledged too early, and a stricter one
+    could fail where this one succeeds. The TTLs may differ, because an overwrite replaces the
+    expiry along with the value, unless it inherits the expiry.
+    """
+    is_plain = m.is_plain_overwrite(request.flags) and not request.flags & m.KEEP_TTL
+    return is_plain and options_of(request) == options_of(other)

@@ -32,6 +32,7 @@ from collections.abc import Callable
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.coordinator.put_options import is_satisfied_by
 from dynamo.core.coordinator.put_state import OVERWRITTEN, PREPARE, QUEUED, PutOperation
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations
@@ -101,7 +102,7 @@ class Reservations:
         overwritten = [
             other
             for other in self.waiting.get(op.storage_key, ())
-            if other.req <= reservation and other.options.is_satisfied_by(op.options)
+            if other.req <= reservation and is_satisfied_by(other.request, op.request)
         ]
         for other in overwritten:
             self._remove(other)

@@ -24,6 +24,7 @@ from __future__ import annotations
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.coordinator.fanout import Fanout
+from dynamo.core.coordinator.put_options import options_of
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.values import dvv
@@ -70,7 +71,8 @@ class SharedReplication:
         slack_ms = self._operations.remaining_ms(first) // DEADLINE_SHARE
         if abs(op.deadline_ms - first.deadline_ms) > slack_ms:
             return False
-        return op.options == first.options and op.ownership is first.ownership
+        is_alike = options_of(op.request) == options_of(first.request)
+        return is_alike and op.ownership is first.ownership
 
     def _replicate(self, group: list[PutOperation]) -> None:
         *carried, last = group
@@ -94,6 +96,6 @@ def _may_share(op: PutOperation) -> bool:
     state = op.replication
     if not (op.is_owner and state.n) or op.request.attempt or op.maybe_applied or op.may_degrade:
         return False
-    if op.update is not None or op.value[dvv.FLAGS] & dvv.CRDT or op.options.flags & m.EXPLAIN:
+    if op.update is not None or op.value[dvv.FLAGS] & dvv.CRDT or op.request.flags & m.EXPLAIN:
         return False
     return state.has_siblings

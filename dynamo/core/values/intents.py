@@ -55,7 +55,8 @@ class Intent(msgspec.Struct, frozen=True, gc=False):
     is_plain: bool = False  # its value is not based on a read
     is_crdt: bool = False  # its value is a whole CRDT state, such as an imported one
     is_unread: bool = False  # its client has received siblings without reading them
-    keeps_expiry: bool = False
+    expiry_flags: int = 0  # for `with_expiry`
+    has_fixed_expiry: bool = False
     read_ms: int = 0  # see `Put.stamp_ms`
 
 
@@ -71,6 +72,7 @@ def intent_of(request: m.Put) -> Intent | None:
         is_plain=flags & m.PLAIN != 0,
         is_crdt=request.value[:1] == CRDT_TAG,
         is_unread=flags & m.UNREAD != 0,
-        keeps_expiry=flags & m.KEEP_TTL != 0,
+        expiry_flags=flags & (m.KEEP_TTL | m.NO_TTL | m.UPDATE),
+        has_fixed_expiry=request.expires_ms > 0 and action is not Action.IF_EXISTS,
         read_ms=request.stamp_ms,
     )

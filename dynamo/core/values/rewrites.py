@@ -8,16 +8,14 @@ the place of the newest in the order of concurrent values (`dvv.by_age`):
 
 Its timestamp is still the time of the rewrite, on which TTLs, purges and quarantine depend.
 
-A rewrite must not bring back a value that has been removed since the read. Its action
-prevents that (see `intents`):
-
-    IF_SAME   stored only if the key has no other version. An expiry change also needs a live value
-    REWRITE   stored beside newer values too, unless one of them is a delete, or has replaced the
-              newest value that was read
+A rewrite must not bring back a value that has been removed since the read. With the action IF_SAME,
+an expiry change therefore needs a live value. With REWRITE, a put is stored beside newer values
+unless one of them is a delete, or has replaced the newest value that was read.
 """
 
 from __future__ import annotations
 
+from dynamo.core.base.messages import KEEP_TTL
 from dynamo.core.values import dvv
 from dynamo.core.values.intents import Intent
 
@@ -47,7 +45,7 @@ def revives_expired_value(
     intent: Intent, clock: dvv.Clock, context: dvv.Context, visible: list[dvv.Value]
 ) -> bool:
     """Whether a rewrite gives a new expiry to a value that has expired since it was read."""
-    if visible or intent.keeps_expiry or intent.is_delete:
+    if visible or intent.expiry_flags & KEEP_TTL or intent.is_delete:
         return False
     return not dvv.lacks_versions(clock, context)
 

@@ -234,8 +234,7 @@ def _apply(
     op = yield from conditional.write_if(calls, target, decide)
     if op is None:
         return
-    if op.flags & m.DELETE:
-        op = yield from deleting.remove_read_changes(calls, key, op)
+    op = yield from deleting.remove_read_changes(calls, key, op)
     written: m.PutOk = response_of(op)
     calls.callers.shared.record_context(op.key, written.context, len(written.values))
     if written.values and any(update.is_exclusive for update in updates):

@@ -124,8 +124,8 @@ def read_modify_write_overwritten(patcher: Patcher) -> None:
     real = Writes._store_locally
 
     def store_locally(self: Writes, op: PutOperation) -> bool:
-        if op.options.flags & m.IF_SAME:
-            op.options = replace_fields(op.options, flags=m.SLOPPY | m.RESERVE | m.PLAIN)
+        if op.request.flags & m.IF_SAME:
+            op.request = replace_fields(op.request, flags=m.SLOPPY | m.RESERVE | m.PLAIN)
             op.intent, op.may_wait = Intent(Action.OVERWRITE), True
         return real(self, op)
 

@@ -79,7 +79,7 @@ def batch_ignores_siblings(patcher: Patcher) -> None:
     def _replaced(
         self: Batches, batch: PutBatch, request: m.Put, storage_key: bytes, record: bytes
     ) -> Any:
-        if request.context or batch.bucket.last_write_wins:
+        if request.context or batch.last_write_wins:
             return real(self, batch, request, storage_key, record)
         return dvv.decode(record[CHECKSUM_BYTES:]), {}
 

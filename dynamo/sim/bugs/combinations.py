@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from dynamo.client import merge
 from dynamo.client.calls import deleting
 from dynamo.client.merge import newest
 from dynamo.core.base import messages as m
-from dynamo.core.coordinator.put_options import PutOptions
+from dynamo.core.coordinator import put_options, reservations
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.node import Node
 from dynamo.sim.bugs.available import isolated
@@ -31,16 +33,10 @@ def modify_degrades_with_a_discarding_merge(patcher: Patcher) -> None:
 def overwritten_put_ignores_its_options(patcher: Patcher) -> None:
     """A put with `sites=2` shares the outcome of the local put that overwrites it."""
 
-    def is_satisfied_by(self: PutOptions, other: PutOptions) -> bool:
-        same = (self.mode, self.flags, self.w, self.pw) == (
-            other.mode,
-            other.flags,
-            other.w,
-            other.pw,
-        )
-        return same and m.is_plain_overwrite(self.flags)
+    def is_satisfied_by(request: m.Put, other: m.Put) -> bool:
+        return put_options.is_satisfied_by(replace(request, sites=other.sites), other)
 
-    patcher.set(PutOptions, "is_satisfied_by", is_satisfied_by)
+    patcher.set(reservations, "is_satisfied_by", is_satisfied_by)
 
 
 @bug("I3: a delete takes effect or raises", "I3", trigger=isolated(2_000, invalidate=1))

@@ -12,13 +12,14 @@ from dynamo.client.calls import rounds
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.rounds import Policy
 from dynamo.client.protocol.op import Op
+from dynamo.core.cluster.items import Properties
 from dynamo.core.coordinator import batches, writes
-from dynamo.core.coordinator.put_decision import BucketRules, Decision, Row, Store, decide
+from dynamo.core.coordinator.put_decision import Decision, Row, Store, decide
 from dynamo.core.values import dvv
 from dynamo.core.values.intents import Action, Intent
 from dynamo.sim.bugs.registry import Patcher
 
-type Decide = Callable[[Row, Intent, dvv.Context, BucketRules], Decision]
+type Decide = Callable[[Row, Intent, dvv.Context, Properties], Decision]
 
 
 def decide_with(patcher: Patcher, function: Decide) -> None:
@@ -30,7 +31,7 @@ def decide_with(patcher: Patcher, function: Decide) -> None:
 def decide_as(patcher: Patcher, action: Action, other: Action) -> None:
     """Treat the puts with one action as if they had another."""
 
-    def wrongly(row: Row, intent: Intent, context: dvv.Context, bucket: BucketRules) -> Decision:
+    def wrongly(row: Row, intent: Intent, context: dvv.Context, bucket: Properties) -> Decision:
         if intent.action is action:
             intent = replace(intent, action=other)
         return decide(row, intent, context, bucket)
@@ -41,7 +42,7 @@ def decide_as(patcher: Patcher, action: Action, other: Action) -> None:
 def replace_whole_row(patcher: Patcher, is_selected: Callable[[Intent], bool]) -> None:
     """Make some puts replace everything that their coordinator holds."""
 
-    def wrongly(row: Row, intent: Intent, context: dvv.Context, bucket: BucketRules) -> Decision:
+    def wrongly(row: Row, intent: Intent, context: dvv.Context, bucket: Properties) -> Decision:
         if is_selected(intent):
             return Store(context | dvv.context_of(row.clock))
         return decide(row, intent, context, bucket)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo.client.calls import modifying, overwrite, rounds, write_back, writing
+from dynamo.client.calls import modifying, overwrite, rounds, write_back
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.queues import Queues
 from dynamo.core.base import messages as m
@@ -68,13 +68,12 @@ def changed_though_it_was_not_the_same(patcher: Patcher) -> None:
 def each_round_another_put(patcher: Patcher) -> None:
     """A put that encounters unseen values continues under a new id."""
 
-    def next_round(op: Op, action: Action, context: bytes, flags: int) -> Op:
+    def next_round(op: Op, action: Action, context: bytes, flags: int | None = None) -> Op:
         following = rounds.next_round(op, action, context, flags)
         following.put_id = b""
         return following
 
     patcher.set(overwrite, "next_round", next_round)
-    patcher.set(writing, "next_round", next_round)
     patcher.set(modifying, "next_round", next_round)
 
 
@@ -136,7 +135,7 @@ def rejected_write_back_counts_as_read(patcher: Patcher) -> None:
 def write_back_replaces_newer_values(patcher: Patcher) -> None:
     """A rejected write-back is repeated with the context of the CONFLICT."""
 
-    def next_round(op: Op, action: Action, context: bytes, flags: int) -> Op:
+    def next_round(op: Op, action: Action, context: bytes, flags: int | None = None) -> Op:
         return rounds.next_round(op, action, op.response.context, flags)
 
     patcher.set(write_back, "next_round", next_round)

@@ -76,7 +76,7 @@ def names_counted_and_not_disks(patcher: Patcher) -> None:
 
     def count(self: PutOperation, node: str, hint_target: str) -> None:
         op = self
-        if node in op.acked or (hint_target and not op.options.flags & m.SLOPPY):
+        if node in op.acked or (hint_target and not op.request.flags & m.SLOPPY):
             return
         op.acked.append(node)
         if hint_target:
@@ -105,10 +105,10 @@ def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
     real, real_targets = PutOperation.count_ack, PutOperation.target_replicas
 
     def count(self: PutOperation, node: str, hint_target: str) -> None:
-        options = self.options
-        self.options = replace(options, flags=options.flags | m.SLOPPY)
+        request = self.request
+        self.request = replace(request, flags=request.flags | m.SLOPPY)
         real(self, node, hint_target)
-        self.options = options
+        self.request = request
 
     def target_any_node(self: PutOperation, routing: Routing) -> None:
         real_targets(self, routing)

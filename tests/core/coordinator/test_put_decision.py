@@ -4,12 +4,14 @@ import pytest
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
-from dynamo.core.coordinator.put_decision import BucketRules, Defer, Refuse, Row, Store, decide
+from dynamo.core.cluster import items
+from dynamo.core.coordinator.put_decision import Defer, Row, Store, decide, value_to_store
+from dynamo.core.coordinator.requests import Rejected
 from dynamo.core.values import crdt, dvv
 from dynamo.core.values.intents import Action, Intent, intent_of
 
-A, B, NOW_MS, READ_MS = b"A" * 12, b"B" * 12, 1_000, 500
-SIBLINGS, NEWEST = BucketRules(False, 0, 2), BucketRules(True, 0, 2)
+A, B, C, NOW_MS, READ_MS = b"A" * 12, b"B" * 12, b"C" * 12, 1_000, 500
+SIBLINGS, NEWEST = items.Properties(), items.Properties(conflicts=items.NEWEST)
 COUNTER = crdt.encode(crdt.CrdtState(crdt.COUNTER, {}))
 
 
@@ -18,7 +20,7 @@ def value(name, flags=0, expires_ms=0, payload=b"v", stamp_ms=READ_MS):
 
 
 # The client has seen the dot (A, 1), except with NONE.
-NONE, SEEN, BOTH = {}, {A: 1}, {A: 1, B: 1}
+NONE, SEEN, BOTH, ALL = {}, {A: 1}, {A: 1, B: 1}, {A: 1, B: 1, C: 1}
 READ, NEWER = (A, 1, [value("x")]), (B, 1, [value("y", stamp_ms=600)])
 ROWS = {
     "empty": [],
@@ -27,7 +29,7 @@ ROWS = {
     "replaced": [(A, 1, []), NEWER],
     "deleted": [(A, 1, []), (B, 1, [value("d", dvv.TOMBSTONE, payload=b"")])],
     "siblings": [READ, NEWER],
-    "with unread": [READ, (B, 1, [value("y", dvv.UNREAD)]), (b"C" * 12, 1, [value("z")])],
+    "with unread": [READ, (B, 1, [value("y", dvv.UNREAD)]), (C, 1, [value("z")])],
     "crdt": [(A, 1, [value("x", dvv.CRDT, payload=COUNTER)])],
 }
 ADD, REPLACE, UPDATE = Intent(Action.ADD_SIBLING), Intent(Action.REPLACE), Intent(Action.UPDATE)
@@ -58,10 +60,10 @@ TABLE = [
     ("read", "is_unchanged", replace(REPLACE, is_plain=True), NONE, Store(NONE)),
     # Siblings
     ("siblings", "", REPLACE, SEEN, Store(SEEN)),
-    ("siblings", "", UNREAD, BOTH, Store(NONE, is_unread=True)),
-    ("with unread", "", UNREAD, BOTH | {b"C" * 12: 1}, Store({B: 1}, is_unread=True)),
+    ("siblings", "", UNREAD, BOTH, Store(NONE, BOTH)),
+    ("with unread", "", UNREAD, ALL, Store({B: 1}, ALL)),
     ("read", "", UNREAD, SEEN, Store(SEEN)),
-    ("read", "", replace(REPLACE, is_unread=True), NONE, Store(NONE, is_unread=True)),
+    ("read", "", replace(REPLACE, is_unread=True), NONE, Store(NONE, NONE)),
     ("read", "", ADD, NONE, Store(NONE)),
     ("siblings", "", ADD, NONE, m.TOO_MANY_SIBLINGS),
     ("siblings", "newest", ADD, NONE, Store(NONE)),
@@ -82,21 +84,21 @@ TABLE = [
     # Rewrites
     ("read", "", TOUCH, SEEN, Store(SEEN)),
     ("expired", "", TOUCH, SEEN, CONFLICT),
-    ("expired", "", replace(TOUCH, keeps_expiry=True), SEEN, Store(SEEN)),
+    ("expired", "", replace(TOUCH, expiry_flags=m.KEEP_TTL), SEEN, Store(SEEN)),
     ("siblings", "", TOUCH, SEEN, CONFLICT),
     ("siblings", "", REWRITE, SEEN, Store(SEEN)),
     ("siblings", "newest", REWRITE, SEEN, CONFLICT),
     ("replaced", "", REWRITE, SEEN, CONFLICT),
     ("deleted", "", REWRITE, SEEN, CONFLICT),
-    ("deleted", "", REWRITE, SEEN | {b"C" * 12: 1}, CONFLICT),
+    ("deleted", "", REWRITE, SEEN | {C: 1}, CONFLICT),
     ("deleted", "", Intent(Action.REWRITE), SEEN, Store(SEEN)),
     # CRDTs
     ("crdt", "", REPLACE, SEEN, m.WRONG_TYPE),
     ("crdt", "is_unchanged", PLAIN, NONE, m.WRONG_TYPE),
-    ("crdt", "can_fetch may_be_behind", REPLACE, SEEN, NEED_ROW),
-    ("crdt", "can_fetch may_be_behind", DELETE, SEEN, NEED_ROW),
-    ("crdt", "can_fetch", DELETE, SEEN, Store(SEEN)),
-    ("crdt", "can_fetch may_be_behind", replace(REPLACE, is_crdt=True), SEEN, Store(SEEN)),
+    ("crdt", "can_fetch", REPLACE, SEEN, Defer.NEED_ROW_IF_BEHIND),
+    ("crdt", "can_fetch", DELETE, SEEN, Defer.NEED_ROW_IF_BEHIND),
+    ("crdt", "", DELETE, SEEN, Store(SEEN)),
+    ("crdt", "can_fetch", replace(REPLACE, is_crdt=True), SEEN, Store(SEEN)),
     ("crdt", "has_put", REPLACE, NONE, Store(NONE)),
     ("crdt", "", UPDATE, NONE, Store(NONE)),
 ]
@@ -104,11 +106,20 @@ TABLE = [
 
 @pytest.mark.parametrize(("name", "facts", "intent", "context", "expected"), TABLE)
 def test_decision(name, facts, intent, context, expected):
-    row = Row(ROWS[name], NOW_MS, **{fact: True for fact in facts.split() if fact != "newest"})
+    row = Row(ROWS[name], NOW_MS, 2, **{fact: True for fact in facts.split() if fact != "newest"})
     given = dict(context)
     decision = decide(row, intent, given, NEWEST if facts == "newest" else SIBLINGS)
-    assert (decision.code if isinstance(decision, Refuse) else decision) == expected
+    assert (decision.code if isinstance(decision, Rejected) else decision) == expected
     assert given == context
+
+
+@pytest.mark.parametrize(("count", "intent", "context"), [(1, PLAIN, NONE), (2, UNREAD, BOTH)])
+def test_an_overwrite_keeps_the_expiry_of_values_that_it_has_not_read(count, intent, context):
+    clock = [(actor, 1, [value(str(actor), expires_ms=5_000)]) for actor in (A, B)[:count]]
+    row, intent = Row(clock, NOW_MS, 2, is_unchanged=True), replace(intent, expiry_flags=m.KEEP_TTL)
+    store = decide(row, intent, context, SIBLINGS)
+    stored = value_to_store(value("v", expires_ms=9_000), row, intent, store, SIBLINGS, NOW_MS)
+    assert stored[dvv.EXPIRES_MS] == 5_000
 
 
 def put(mode, flags):
@@ -117,7 +128,7 @@ def put(mode, flags):
 
 @pytest.mark.parametrize("action", Action)
 def test_an_action_is_decoded_from_its_mode_and_flags(action):
-    assert intent_of(put(action.mode, action.flags | m.SLOPPY)) == Intent(action)
+    assert intent_of(put(action.mode, action.flags | m.SLOPPY)).action is action
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import unpack
 from dynamo.core.coordinator.forwarding import FORWARDED
-from dynamo.core.coordinator.put_options import NOT_COMPARED, options_of
+from dynamo.core.coordinator.put_options import NOT_COMPARED, is_satisfied_by
 from tests.support.message_fields import changed, names_of
 from tests.support.rings.manual.base import ManualRing, value_id
 
@@ -33,7 +33,7 @@ SERVED_BY_DIRECT_READS = {*HEADER, "r", "flags"}
 
 @pytest.mark.parametrize("name", dict.fromkeys([*names_of(m.Put), *NOT_COMPARED]))
 def test_each_field_of_a_put_is_compared_on_hot_keys_or_declared_irrelevant(name):
-    is_overwritten = options_of(changed(PUT, name)).is_satisfied_by(options_of(PUT))
+    is_overwritten = is_satisfied_by(changed(PUT, name), PUT)
     assert is_overwritten == (name in NOT_COMPARED)
 
 
