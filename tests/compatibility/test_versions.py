@@ -50,8 +50,9 @@ MESSAGES = {
 }  # fmt: skip
 # Fields that later versions appended to messages, with the defaults for senders that omit them.
 ADDED = {
-    "PUT": [0, 0, 0, 0, 0, 0], "GET": [0], "RING": ["", ""], "STATUS": ["", []], "STATUS_IS": [""],
-    "PUT_OK": [b"", 0, 0, 0, 0, None, None, 0],
+    "PUT": [0, 0, 0, 0, 0, 0, [], 0],
+    "GET": [0], "RING": ["", ""], "STATUS": ["", []], "STATUS_IS": [""],
+    "PUT_OK": [b"", 0, 0, 0, 0, None, None, 0, False],
     "GET_OK": [0, b"", 0, 0, 0, None, 0, None, None, False],
     "CONFLICT": [0, 0, 0],
     "ASK_ID": [0], "ID_IS": [0, 1], "REPLICATE_OK": [0],
