@@ -1,4 +1,4 @@
-"""A plain put replaces, in one round, a value that was stored before the put was sent (D6)."""
+"""A plain put replaces, in one round, a value that was stored before the put was sent (D8)."""
 
 import pytest
 

@@ -2,10 +2,11 @@
 
 import pytest
 
+from dynamo.core.coordinator import put_decision
 from dynamo.core.values import dvv
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
-from dynamo.testing import FakeClient, fakestore
+from dynamo.testing import FakeClient
 from tests.integrations.flask_caches import flask_cache
 
 pytestmark = pytest.mark.thorough
@@ -90,7 +91,7 @@ def test_an_inferred_default_is_renewed_by_modify_but_not_by_an_increment(flags,
     kv = FakeClient()
     kv.bucket("cache").set_properties(ttl=DEFAULT_S)
     with monkeypatch.context() as patch:
-        patch.setattr(fakestore, "with_expiry", lambda value, *_: dvv.with_flags(value, flags))
+        patch.setattr(put_decision, "with_expiry", lambda value, *_: dvv.with_flags(value, flags))
         DynamoCache(kv, {}).set("hits", 0, DEFAULT_S)
         kv.bucket("cache").put("plain", 0)
     for _ in range(2):

@@ -12,7 +12,7 @@ CONFLICT tells a client that no node has stored its put. If another node may hav
 sibling instead. If that could undo a delete, its outcome is reported as unknown.
 
 Invariant
-  D6  A put never replaces a value that was stored after the put was sent, except under last write
+  D8  A put never replaces a value that was stored after the put was sent, except under last write
       wins or in a lost range.
 """
 

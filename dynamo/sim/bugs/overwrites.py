@@ -47,7 +47,7 @@ def auto_put_covers_what_is_held(patcher: Patcher) -> None:
     replace_whole_row(patcher, lambda intent: intent.action is Action.OVERWRITE)
 
 
-@bug("D6", "I42", "I1", "I6", trigger=scenario_with("slow", weights={"auto": 1}), profile="swarm")
+@bug("D8", "I42", "I1", "I6", trigger=scenario_with("slow", weights={"auto": 1}), profile="swarm")
 def overwrite_ignores_later_changes(patcher: Patcher) -> None:
     """A plain put replaces a row's only value, even one that was stored after it was sent."""
     patcher.set(Replica, "is_unchanged_since", lambda self, storage_key, since_ms: True)

@@ -48,7 +48,7 @@ TABLE = [
     ("replaced", "has_put", PLAIN, SEEN, Store(SEEN)),
     ("replaced", "may_be_elsewhere", PLAIN, SEEN, Store(SEEN)),
     ("replaced", "newest", PLAIN, SEEN, Store(SEEN)),
-    # D6
+    # D8
     ("read", "is_unchanged", PLAIN, NONE, Store(SEEN)),
     ("deleted", "is_unchanged", PLAIN, SEEN, Store(BOTH)),
     ("read", "is_unchanged", PLAIN, {B: 1}, Store(BOTH)),
