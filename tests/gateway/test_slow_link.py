@@ -28,9 +28,8 @@ class Unchanged:
         return payload
 
 
-def on_slow_link(function):
-    # With about one seed in ten, reads of the large values time out (see `limits.md`).
-    with server_ring(seed=1) as ring:
+def on_slow_link(function, seed):
+    with server_ring(seed=seed) as ring:
 
         async def run(kv):
             kv._calls.coder = Unchanged()
@@ -41,8 +40,9 @@ def on_slow_link(function):
         ring.run_async(run)
 
 
-@pytest.mark.parametrize("order", ORDERS)
-def test_redis_commands_on_several_keys_succeed_at_1_mbit(order, monkeypatch):
+# With seed 32, a third node announces a frame while the client waits for the other two.
+@pytest.mark.parametrize(("order", "seed"), [("large", 32), ("large", 1), ("small then large", 0)])
+def test_redis_commands_on_several_keys_succeed_at_1_mbit(order, seed, monkeypatch):
     items = {key.encode(): value for key, value in values_of(ORDERS[order]).items()}
     monkeypatch.setattr(Reservation, "current", lambda: SimpleNamespace(grow_to=lambda *_: None))
 
@@ -54,11 +54,12 @@ def test_redis_commands_on_several_keys_succeed_at_1_mbit(order, monkeypatch):
         large = [key for key, value in items.items() if len(value) > 100]
         assert await commands.delete(database, *large) == len(large)
 
-    on_slow_link(run)
+    on_slow_link(run, seed)
 
 
-@pytest.mark.parametrize("order", ORDERS)
-def test_an_http_batch_succeeds_at_1_mbit(order, monkeypatch):
+# With seed 0, a small frame arrives between an announcement and the announced frame.
+@pytest.mark.parametrize(("order", "seed"), [("large", 0), ("small then large", 0)])
+def test_an_http_batch_succeeds_at_1_mbit(order, seed, monkeypatch):
     async def convert_without_a_thread(values, function):
         return function()
 
@@ -75,4 +76,4 @@ def test_an_http_batch_succeeds_at_1_mbit(order, monkeypatch):
         assert await statuses(kv, puts) == [204] * len(items)
         assert await statuses(kv, list(items)) == [200] * len(items)
 
-    on_slow_link(run)
+    on_slow_link(run, seed)

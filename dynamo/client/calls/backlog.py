@@ -29,11 +29,16 @@ def wait_for_backlog(
     """
     began_ms = pacing.clock.now_ms()
     free: list[NodeState] = []
+
+    def busy_nodes() -> list[NodeState]:
+        return [node for node in pacing.responsive_nodes(since_ms) if node not in free]
+
     for _ in range(WAITS_MAX):
-        nodes = [node for node in pacing.responsive_nodes(since_ms) if node not in free]
+        nodes = busy_nodes()
         before = [node.responded_ms for node in nodes]
         # The connections share the link, so each one's frame can take as long as all together.
-        until_ms = pacing.clock.until_ms(sum(timeout_ms + _announced_ms(node) for node in nodes))
+        announced_ms = sum(_announced_ms(node, pacing.clock.now_ms()) for node in nodes)
+        until_ms = pacing.clock.until_ms(len(nodes) * timeout_ms + announced_ms)
         probes = [Op(m.Ring, b"", until_ms, RingParams(), tries=1, pin=x.address) for x in nodes]
         unsent, unfinished = probes, len(probes)
         while unfinished:
@@ -41,7 +46,7 @@ def wait_for_backlog(
             unsent = []
         # A probe is not sent while the ring is unknown, although nodes may respond meanwhile.
         is_sent = any(op.sent for op in probes)
-        if not is_sent or before == [node.responded_ms for node in nodes]:
+        if not is_sent or before == [node.responded_ms for node in busy_nodes()]:
             if nodes and not free:
                 return None
             break
@@ -51,7 +56,11 @@ def wait_for_backlog(
     return pacing.clock.now_ms() - began_ms
 
 
-def _announced_ms(node: NodeState) -> int:
-    """Return the time to allow for a frame that a node has announced, unless it has arrived."""
+def _announced_ms(node: NodeState, now_ms: int) -> int:
+    """Return the time to allow for a frame that a node has announced.
+
+    If another frame has arrived since, that may not have been the announced one.
+    """
     at_ms, wait_ms = node.announcement
-    return ANNOUNCED_TIMES * wait_ms if at_ms == node.responded_ms else 0
+    elapsed_ms = 0 if at_ms == node.responded_ms else now_ms - at_ms
+    return max(0, ANNOUNCED_TIMES * wait_ms - elapsed_ms)
