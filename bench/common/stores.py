@@ -79,7 +79,7 @@ class Dynamo:
             return
         levels = {name: options[name] for name in ("r", "w") if options.get(name)}
         knobs = options.get("knobs", {})
-        client = levels | {"bucket": "default", "key": "", "timeout": options["timeout_s"]}
+        client = levels | {"bucket": "default", "timeout": options["timeout_s"]}
         with dynamo.local(nodes=nodes, durability=durability, auth=False, **knobs) as ring:
             spec = DynamoDriver.spec(url=ring.url, **client)
             yield RunningStore(

@@ -36,7 +36,7 @@ DELETES_MAX = 4  # per key; a write that timed out can still arrive during the c
 class Benchmark:
     """One benchmark. If `settings.rate` is 0, it searches for the highest passing rate."""
 
-    def __init__(self, url: str, workload: Workload, settings: LoadSettings, key: str) -> None:
+    def __init__(self, url: str, workload: Workload, settings: LoadSettings, key: str = "") -> None:
         self.bucket = f"bench-{secrets.token_hex(8)}"
         runs = 1 if settings.rate else len(goal.BACKOFF)
         self.ttl_s = round(TTL_MARGIN_S + runs * settings.seconds + workload.count / LOAD_RATE_MIN)

@@ -185,7 +185,7 @@ def _on_temporary_ring(shell: Shell, workload: Workload, settings: LoadSettings)
         with closing(AdminConnection(ring.url, None)) as connection:
             conditions = _ring_conditions(connection, connection.ring(), workload)
         with benchview.progress(shell.json) as progress:
-            result = Benchmark(ring.url, workload, settings, ring._key_file).run(about, progress)
+            result = Benchmark(ring.url, workload, settings).run(about, progress)
         return result | {"ring": conditions}
 
 

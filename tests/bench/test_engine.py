@@ -29,6 +29,7 @@ from dynamo.bench.engine.loops import (
 )
 from dynamo.bench.workloads import files
 from dynamo.bench.workloads.values import CorruptValue
+from dynamo.client.options import DEFAULT_URL
 from dynamo.demo.signals import StopSignals
 from dynamo.testing import FakeAsyncClient
 
@@ -113,7 +114,7 @@ def test_stop_interrupts_a_long_pause() -> None:
 def test_every_workload_writes_only_expiring_keys_to_its_bucket(
     name: str, fake: FakeAsyncClient
 ) -> None:
-    executor, ops = run(name, DynamoDriver("", "own", ttl=60, groups=int(name == "e")))
+    executor, ops = run(name, DynamoDriver(DEFAULT_URL, "own", ttl=60, groups=int(name == "e")))
     assert list(ops.outcome) == [OK] * 60, executor.errors
     assert set(executor.writes.state) == {ACKED}
 
@@ -151,10 +152,10 @@ def test_scans_must_be_sorted_and_complete(fake: FakeAsyncClient) -> None:
             return (await super().scan(key, limit))[::step]
 
     step = 2
-    assert run("e", Mangling("", "a", groups=1))[0].errors["IncompleteScan"]
+    assert run("e", Mangling(DEFAULT_URL, "a", groups=1))[0].errors["IncompleteScan"]
     step = -1
     with pytest.raises(CorruptValue, match="a scan"):
-        run("e", Mangling("", "b", groups=1))
+        run("e", Mangling(DEFAULT_URL, "b", groups=1))
 
 
 @pytest.mark.parametrize(("outcome", "state"), [(MAYBE, UNKNOWN), (ERROR, FAILED)])
@@ -183,7 +184,7 @@ def test_the_tasks_of_a_worker_share_one_causal_context(fake: FakeAsyncClient) -
         await driver.update("k", b"2")
         return await driver.read("k")
 
-    assert asyncio.run(calls(DynamoDriver("", "b"))) == [b"2"]
+    assert asyncio.run(calls(DynamoDriver(DEFAULT_URL, "b"))) == [b"2"]
 
 
 def test_a_delete_succeeds_although_a_newer_write_stays(fake: FakeAsyncClient) -> None:
@@ -194,7 +195,9 @@ def test_a_delete_succeeds_although_a_newer_write_stays(fake: FakeAsyncClient) -
         await driver.delete("k")
         return await driver.read("k")
 
-    assert asyncio.run(calls(DynamoDriver("", "b"), DynamoDriver("", "b"))) == [b"2"]
+    assert asyncio.run(calls(DynamoDriver(DEFAULT_URL, "b"), DynamoDriver(DEFAULT_URL, "b"))) == [
+        b"2"
+    ]
 
 
 def test_a_signal_cancels_tasks_instead_of_raising_inside_them() -> None:
