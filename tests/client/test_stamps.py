@@ -137,3 +137,8 @@ def test_another_node_can_report_a_clock_but_not_what_the_client_has_seen():
     clock.on_frame(200, 7, 4_000)
     clock.on_report(200, 8, 9_000, 2)
     assert clock.stamp(210, 1, 9) == (stamped_boot(7), 4_011)
+
+
+def test_a_frame_for_a_node_that_has_just_been_forgotten_has_no_stamp():
+    """The failure of one frame can release the receiver of the next."""
+    assert EngineHarness().session.stamp(5, "127.0.0.1:9")[0] == stamped_boot(0)

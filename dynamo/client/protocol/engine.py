@@ -67,6 +67,7 @@ from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import NO_TAG
 from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.stamps import stamped_boot
 
 # A put id is a counter, which keeps a client's ids together on a node's disk, and bytes that are
 # drawn when the put starts. Copies of a memory snapshot have the same counter, but other bytes.
@@ -368,7 +369,9 @@ class Engine:
         The round trip that it includes is limited, so that the node never accepts a put whose id
         it may have forgotten.
         """
-        node, ring = self._nodes[address], self.discovery.ring
+        node, ring = self._nodes.get(address), self.discovery.ring
+        if node is None:  # it was released since `outgoing`
+            return stamped_boot(0), now_ms
         added_ms_max = 0 if ring is None else ring.timeout_ms_max // 2
         return node.clock.stamp(now_ms, node.round_trip_ms, added_ms_max)
 
