@@ -4,6 +4,7 @@ import asyncio
 import contextvars
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from typing import Annotated
 
 import pytest
@@ -224,3 +225,18 @@ def test_per_request_does_not_evaluate_annotations():
         return [b"hello"]
 
     assert dynamo.per_request(application)({}, None) == [b"hello"]
+
+
+def test_a_get_that_outlives_its_request_records_its_write_back_in_that_request(kv):
+    kv.put("k", "other", context=None)
+    request = ExitStack()
+    request.enter_context(dynamo.request())
+
+    def merge_and_end_request(values):
+        request.close()
+        return max(values)
+
+    assert kv.bucket("default", merge=merge_and_end_request).get("k") == "other"
+    write_elsewhere(kv, "later")
+    in_thread(kv.put, "k", "plain")
+    assert kv.read("k").siblings == ["plain"]

@@ -97,7 +97,7 @@ def get(
     merged = merge_siblings(calls, key, siblings, response, chosen)
     option = calls.options.write_back
     if (merge is None if option is None else option) and not response.degraded:
-        yield from write_back(calls, key, full, until, response, merged, chosen)
+        yield from write_back(calls, key, until, response, merged, chosen, contexts)
     return merged
 
 
