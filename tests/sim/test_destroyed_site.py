@@ -47,3 +47,10 @@ def test_destroyed_site_loses_only_writes_that_are_newer_than_its_lag(ring):
     covered = {key for key, at_ms in written_ms.items() if at_ms < ring.now_ms - lag_ms()}
     survivors = {entry.key for entry in ring.client(site="us").scan()}
     assert set() < covered <= survivors < set(written_ms)
+
+
+def test_there_is_no_lag_bound_while_a_node_does_not_know_the_sites():
+    lag = {"sites": {"us": {"eu": 120}}, "own": {}, "members": ["us1"], "view": 1}
+    empty = {"sites": {}, "own": {}, "members": [], "view": 0}
+    assert combined({"us1": {"lag": lag}}) == {("us", "eu"): 120}
+    assert combined({"us1": {"lag": lag}, "eu1": {"lag": empty, "awaits_ring": False}}) == {}

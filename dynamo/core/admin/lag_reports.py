@@ -12,9 +12,10 @@ def combined(statuses: Mapping[str, reports.Status]) -> dict[tuple[str, str], in
 
     The bounds hold at the time when the first status was requested.
     """
-    if any(status.get("awaits_ring") for status in statuses.values()):
-        return {}  # that node has lost its disk, and does not even know its site
     lags = {name: status["lag"] for name, status in statuses.items() if "lag" in status}
+    awaits_ring = any(status.get("awaits_ring") for status in statuses.values())
+    if awaits_ring or not all(lag["members"] for lag in lags.values()):
+        return {}  # that node may have lost its disk, and does not know the sites yet
     bounds: dict[tuple[str, str], int] = {}
     for name, lag in lags.items():
         candidates = [(x, y, ms) for x, ages in lag["sites"].items() for y, ms in ages.items()]
