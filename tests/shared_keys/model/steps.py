@@ -70,6 +70,25 @@ class Steps:
 
         return self.write(is_allowed)
 
+    def overwrite(self, read, is_based=False):
+        """Send a later round of a plain put. Return its request, and the read that it replaces.
+
+        Unless it is based on the siblings in `read`, it may also replace a newer, only value.
+        """
+
+        def is_optional(request):
+            is_changed = read.writes != self.key.writes
+            return is_changed and not (is_based or request.is_forced or self.key.read().live[1:])
+
+        def is_allowed(request):
+            require(not request.is_forced or request.is_late, "it must not force")
+            if is_optional(request):
+                return None
+            return request.is_forced or read.writes == self.key.writes
+
+        request = yield from self.write(is_allowed)
+        return request, self.key.read() if request.is_stored and is_optional(request) else read
+
     def write_beside_others(self, read):
         """A rewrite needs the newest value that it has read, and must not undo a delete."""
 
