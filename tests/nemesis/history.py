@@ -33,6 +33,7 @@ class Step(msgspec.Struct, omit_defaults=True):
     uid: str = ""
     over: list[str] = []
     unread: bool = False  # it replaces the value that it just found, but leaves siblings
+    overwrite_us: int = 0  # when it was sent, if it may replace any earlier value (D8)
     shows: list[str] = []
     overwritten: bool = False  # it counts as overwritten by a concurrent plain put
     voices: int = 0  # nodes that contributed to the response

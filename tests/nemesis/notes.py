@@ -2,6 +2,9 @@
 
 A context is opaque. So each process remembers which values came with each context that it received.
 A write with that context covers those values and, transitively, what they cover.
+
+Only its coordinator knows what an overwrite in one round has replaced. To keep the check exact for
+half of the keys, their puts do not ask for that.
 """
 
 from __future__ import annotations
@@ -13,11 +16,13 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
+from zlib import crc32
 
 import msgspec
 
 from dynamo.client.drivers.asyncio_driver import AsyncioDriver
 from dynamo.client.drivers.thread_driver import BlockingDriver
+from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.first_calls import FirstCalls
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import shown_key
@@ -39,12 +44,31 @@ def watch() -> None:
     for core in (BlockingDriver, AsyncioDriver):
         core.run = _watched(core.run)  # type: ignore[attr-defined, method-assign]
     Queues.ended = _heeding_turns(Queues.ended)  # type: ignore[method-assign]
+    Engine.frame = _recording_overwrites(Engine.frame)  # type: ignore[method-assign]
     # An early read would give a put a context that no recorded response has.
     FirstCalls.on_connected = lambda *_: None  # type: ignore[method-assign]
 
 
 def _watched(run: Any) -> Any:
     return lambda self, flow: run(self, _heeded(flow))
+
+
+def _recording_overwrites(frame: Any) -> Any:
+    """Record when a put is sent that may replace a value that its client has not received."""
+
+    def recorded(engine: Engine, now_ms: int, address: str, messages: list[m.Message]) -> Any:
+        for put in messages:
+            if type(put) is not m.Put or put.attempt or put.mode != m.AUTO:
+                continue
+            if crc32(put.key) % 2:
+                put.seen_ms = 0
+            elif put.flags & (m.PLAIN | m.IF_SAME | m.UNREAD) == m.PLAIN:
+                for op, step in _under_way.copy().items():
+                    if op is not None and op.put_id == put.put_id:
+                        step.overwrite_us = now_us()
+        return frame(engine, now_ms, address, messages)
+
+    return recorded
 
 
 def _heeding_turns(ended: Any) -> Any:

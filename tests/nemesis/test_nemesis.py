@@ -94,6 +94,13 @@ def test_put_does_not_supersede_unread_siblings() -> None:
     assert violated(calls, ["a", "b", "d"]) == []
 
 
+def test_an_overwrite_in_one_round_replaces_only_earlier_writes() -> None:
+    calls = [call(0, "put", "a"), call(10, "put", "b", overwrite_us=11 * MS)]
+    assert violated(calls, ["b"]) == []
+    assert violated(calls, ["a"]) == ["I1"]
+    assert violated([*calls, call(12, "put", "c")], ["b"]) == ["I1"]
+
+
 def test_session_that_misses_its_own_write_is_detected() -> None:
     calls = [call(0, "put", "a"), call(10, "get")]
     assert violated(calls, ["a"]) == []  # allowed outside a session, with sloppy quorums

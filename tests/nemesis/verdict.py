@@ -14,7 +14,7 @@ from typing import Any, cast
 from dynamo.core.base.messages import UNREAD
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers.crdts import BUCKET, PREFIX, CrdtChecker, RecordedUpdate
-from dynamo.sim.checkers.history import OK, Seen, Violation, Write
+from dynamo.sim.checkers.history import FAIL, OK, Seen, Violation, Write, bits_of
 from dynamo.sim.checkers.oracle import Oracle
 from tests.nemesis.history import (
     ALONE,
@@ -111,6 +111,8 @@ class HistoryChecker:
             yield step.ended_us, 1, lambda: self._on_read(call, step)
             return
         yield step.begun_us, 0, lambda: self._on_write(call, step)
+        if step.overwrite_us:
+            yield step.overwrite_us, 0, lambda: self._on_overwrite(step)
         yield step.ended_us, 1, lambda: self._on_written(call, step)
 
     def _on_loss(self) -> None:
@@ -157,6 +159,12 @@ class HistoryChecker:
             self._merging.note(
                 key, RecordedUpdate(write, call.amount, call.element, lambda: step.twice)
             )
+
+    def _on_overwrite(self, step: Step) -> None:
+        write = self.oracle.writes[step.uid]
+        history = self.oracle.of(write.key)
+        if step.status != FAIL:
+            history.perhaps |= bits_of(history.writes) & ~write.bit
 
     def _on_written(self, call: Call, step: Step) -> None:
         self.counts[step.status] += 1
