@@ -16,6 +16,7 @@ from dynamo.core.values import expiry
 from dynamo.core.values.intents import Action
 from dynamo.core.values.last_write_wins import TimestampIncrements
 from dynamo.testing import fakestore
+from tests.shared_keys.both_sides import union
 
 
 def write_back_is_newer_than_its_siblings(patch):
@@ -139,6 +140,19 @@ def task_does_not_know_its_parent(patch):
 def delete_returns_although_a_value_stays(patch):
     patch.setattr(writing, "_refuse_incomplete_delete", lambda *arguments: None)
 
+
+def late_modifications(scenario):
+    """Make it likely that `modify` adds a sibling, and that a put precedes its last merge."""
+    if not scenario.is_set:
+        scenario.calls = ["modify_by_adding", "put_without_context", "read"]
+    scenario.slow_share, scenario.overlap = 0.2, 4
+    scenario.pause_share = scenario.loss_share = 0
+    for actor in scenario.actors:
+        actor.options["merge"] = union
+
+
+# Changes to the scenarios of bugs that random ones reach too rarely.
+FOCUS = {last_merge_of_modify_is_newer_than_its_siblings: late_modifications}
 
 # The backend on which the search for each bug runs. A fake is faster, but has no nodes.
 BUGS = {

@@ -251,9 +251,11 @@ def _never_waits(pair):
     return pair.real.is_write and op.ticket is None and op.mode != m.AUTO
 
 
-def check(seed, backend):
+def check(seed, backend, focus=None):
     """Run one scenario. Raises Mismatch, with the latest events, if the model disagrees."""
     scenario = Scenario(seed, backend)
+    if focus:
+        focus(scenario)
     comparison = scenario.comparison
     try:
         scenario.run()

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.shared_keys import model
-from tests.shared_keys.injected_bugs import BUGS
+from tests.shared_keys.injected_bugs import BUGS, FOCUS
 from tests.shared_keys.model.steps import Mismatch
 from tests.shared_keys.scenarios import check
 
@@ -24,9 +24,9 @@ def test_every_call_returns_and_leaves_what_the_model_does(backend, part):
         check(seed, backend)
 
 
-def disagrees(seed, backend):
+def disagrees(seed, bug):
     try:
-        check(seed, backend)
+        check(seed, BUGS[bug], FOCUS.get(bug))
     except Mismatch:
         return True
     return False
@@ -37,8 +37,8 @@ def disagrees(seed, backend):
 def test_the_comparison_finds_an_injected_bug(bug, monkeypatch):
     with monkeypatch.context() as patch:
         bug(patch)
-        seed = next(seed for seed in range(SEARCH_SEEDS) if disagrees(seed, BUGS[bug]))
-    check(seed, BUGS[bug])  # it is the bug that the seed has found
+        seed = next(seed for seed in range(SEARCH_SEEDS) if disagrees(seed, bug))
+    check(seed, BUGS[bug], FOCUS.get(bug))  # it is the bug that the seed has found
 
 
 def test_the_model_imports_nothing_from_the_package():
