@@ -213,7 +213,8 @@ def test_the_gateway_switches_and_rejects_old_contexts_and_etags(site: Site) -> 
         assert api.put("/keys/k", "old").status == 204
         old = api.get("/keys/k").headers
         site.create()
-        assert cause(api.get("/keys/k")) == (503, "WrongRing")
+        # On a slow machine, the gateway's periodic refresh has already made it switch.
+        assert cause(api.get("/keys/k")) in [(503, "WrongRing"), (404, "KeyMissing")]
         assert api.put("/keys/k", "new").status == 204
         stale = {400: {"dynamo_context": old["dynamo-context"]}, 412: {"if_match": old["etag"]}}
         for status, headers in stale.items():

@@ -48,5 +48,6 @@ class SiteFakeRing(AdminFakeRing):
             status["peers"] |= dict.fromkeys(remote, "down")
         trips = {peer: FAR_MS if peer in remote else NEAR_MS for peer in status["peers"]}
         links = {peer: [ms, ms, 30, 0, 0, ms] for peer, ms in trips.items()}
-        lag = {"sites": self.lag_ms, "own": {}, "members": [], "view": 1}
+        members = sorted({name, *status["peers"]}.difference(remote))
+        lag = {"sites": self.lag_ms, "own": {}, "members": members, "view": 1}
         return status | {"site": site, "links": links, "lag": lag} | self.more
