@@ -19,6 +19,7 @@ GET, PUT, DELETE, UPDATE = "get", "put", "delete", "update"
 ALONE = "alone"  # the key has a single writer
 LOYAL = "loyal"  # the call belongs to a session of its user
 LARGE_BYTES = 100_000
+ONLY_VALUES = "only-values.txt"  # written by the nodes (see `preload`)
 CORRUPT = "!"  # prefix for the uid of a corrupt value
 
 
@@ -33,7 +34,12 @@ class Step(msgspec.Struct, omit_defaults=True):
     uid: str = ""
     over: list[str] = []
     unread: bool = False  # it replaces the value that it just found, but leaves siblings
-    overwrite_us: int = 0  # when it was sent, if it may replace any earlier value (D8)
+    put_id: str = ""
+    # If it may replace a value unseen (D8): when it was sent, the node's time that it echoed, and
+    # the writes that a node found as the only value of a row that was unchanged since then.
+    overwrite_us: int = 0
+    seen_ms: int = 0
+    only_values: list[str] = []
     shows: list[str] = []
     overwritten: bool = False  # it counts as overwritten by a concurrent plain put
     voices: int = 0  # nodes that contributed to the response
@@ -106,4 +112,16 @@ def read_calls(directory: Path) -> list[Call]:
         for line in file.read_bytes().splitlines():
             call = msgspec.json.decode(line, type=Call)
             calls[call.who, call.number] = call
+    _add_only_values([step for call in calls.values() for step in call.steps], directory)
     return sorted(calls.values(), key=lambda call: call.begun_us)
+
+
+def _add_only_values(steps: list[Step], directory: Path) -> None:
+    writes = {step.put_id: step for step in steps if step.uid}
+    found: dict[tuple[str, int], list[str]] = {}
+    for line in (directory / ONLY_VALUES).read_text("ascii").splitlines():
+        seen_ms, put_id = line.split()
+        if write := writes.get(put_id):
+            found.setdefault((write.key, int(seen_ms)), []).append(write.uid)
+    for step in steps:
+        step.only_values = found.get((step.key, step.seen_ms), [])

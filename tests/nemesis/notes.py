@@ -2,9 +2,6 @@
 
 A context is opaque. So each process remembers which values came with each context that it received.
 A write with that context covers those values and, transitively, what they cover.
-
-Only its coordinator knows what an overwrite in one round has replaced. To keep the check exact for
-half of the keys, their puts do not ask for that.
 """
 
 from __future__ import annotations
@@ -16,7 +13,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
-from zlib import crc32
 
 import msgspec
 
@@ -60,12 +56,10 @@ def _recording_overwrites(frame: Any) -> Any:
         for put in messages:
             if type(put) is not m.Put or put.attempt or put.mode != m.AUTO:
                 continue
-            if crc32(put.key) % 2:
-                put.seen_ms = 0
-            elif put.flags & (m.PLAIN | m.IF_SAME | m.UNREAD) == m.PLAIN:
+            if put.flags & (m.PLAIN | m.IF_SAME | m.UNREAD) == m.PLAIN:
                 for op, step in _under_way.copy().items():
                     if op is not None and op.put_id == put.put_id:
-                        step.overwrite_us = now_us()
+                        step.overwrite_us, step.seen_ms = now_us(), put.seen_ms
         return frame(engine, now_ms, address, messages)
 
     return recorded
@@ -177,6 +171,7 @@ class HistoryWriter:
     def end(self, op: Op, step: Step) -> Step:
         """Record the outcome of a request."""
         step.ended_us, step.attempts, answer = now_us(), op.sent, op.response
+        step.put_id = op.put_id.hex()
         step.twice = may_apply_twice(op)
         if answer is None:
             step.status = INFO if op.maybe_applied or op.error is None else FAIL

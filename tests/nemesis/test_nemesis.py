@@ -94,11 +94,16 @@ def test_put_does_not_supersede_unread_siblings() -> None:
     assert violated(calls, ["a", "b", "d"]) == []
 
 
-def test_an_overwrite_in_one_round_replaces_only_earlier_writes() -> None:
-    calls = [call(0, "put", "a"), call(10, "put", "b", overwrite_us=11 * MS)]
-    assert violated(calls, ["b"]) == []
-    assert violated(calls, ["a"]) == ["I1"]
-    assert violated([*calls, call(12, "put", "c")], ["b"]) == ["I1"]
+def test_an_overwrite_in_one_round_replaces_only_an_earlier_only_value() -> None:
+    def overwrite(*only_values: str) -> Call:
+        return call(10, "put", "b", overwrite_us=11 * MS, only_values=list(only_values))
+
+    earlier, sibling, later = call(0, "put", "a"), call(1, "put", "s"), call(12, "put", "c")
+    assert violated([earlier, overwrite("a")], ["b"]) == []
+    assert violated([earlier, overwrite("a")], ["a"]) == ["I1"]
+    assert violated([earlier, overwrite()], ["b"]) == ["I1"]
+    assert violated([earlier, sibling, overwrite("a")], ["b"]) == ["I1"]
+    assert violated([overwrite("c"), later], ["b"]) == ["I1"]
 
 
 def test_session_that_misses_its_own_write_is_detected() -> None:

@@ -14,7 +14,7 @@ from typing import Any, cast
 from dynamo.core.base.messages import UNREAD
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers.crdts import BUCKET, PREFIX, CrdtChecker, RecordedUpdate
-from dynamo.sim.checkers.history import FAIL, OK, Seen, Violation, Write, bits_of
+from dynamo.sim.checkers.history import FAIL, OK, Seen, Violation, Write
 from dynamo.sim.checkers.oracle import Oracle
 from tests.nemesis.history import (
     ALONE,
@@ -161,10 +161,12 @@ class HistoryChecker:
             )
 
     def _on_overwrite(self, step: Step) -> None:
-        write = self.oracle.writes[step.uid]
-        history = self.oracle.of(write.key)
-        if step.status != FAIL:
-            history.perhaps |= bits_of(history.writes) & ~write.bit
+        """Excuse the only value that a put has found, if that write had begun before (D8)."""
+        if step.status == FAIL:
+            return
+        for uid in step.only_values:
+            if uid != step.uid and (found := self.oracle.writes.get(uid)):
+                self.oracle.of(found.key).perhaps |= found.bit | found.past
 
     def _on_written(self, call: Call, step: Step) -> None:
         self.counts[step.status] += 1

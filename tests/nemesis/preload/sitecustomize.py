@@ -71,9 +71,28 @@ def _slow_down_reads(mean_s):
         engine._read_in_thread = _slowed(engine._read_in_thread, mean_s)
 
 
+def _log_only_values(path):
+    """Log the only value of each row that a put may replace unseen (see `history.read_calls`)."""
+    from dynamo.core.rows.replica import Replica
+    from dynamo.core.values import dvv
+
+    is_unchanged_since = Replica.is_unchanged_since
+    file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+
+    def logged(replica, storage_key, since_ms):
+        is_unchanged = is_unchanged_since(replica, storage_key, since_ms)
+        values = dvv.values_of(dvv.decode(replica.obj(storage_key))) if is_unchanged else []
+        if len(values) == 1:
+            os.write(file, f"{since_ms} {values[0][dvv.PUT_ID].hex()}\n".encode())
+        return is_unchanged
+
+    Replica.is_unchanged_since = logged
+
+
 if source := _source():
     zmq.Socket.connect = _detour(zmq.Socket.connect, source)
     if "NEMESIS_SOURCE" not in os.environ:
         _shrink_caches()
+        _log_only_values(os.environ["NEMESIS_ONLY_VALUES"])
         if read_ms := int(os.environ.get("NEMESIS_READ_MS", 0)):
             _slow_down_reads(read_ms / 1000)
