@@ -383,12 +383,12 @@ def test_reissued_put_may_reappear_but_not_be_doubled_or_lost():
     for cuts, uids, expected in ((True, "ab", []), (True, "aa", ["I4"]), (False, "ab", ["I4"])):
         history = History(cuts)
         history.put("b", history.put("a"))
-        history.oracle.writes["a"].anew = True
+        history.oracle.writes["a"].needs_put_id = True
         history.read(*uids)
         assert history.numbers() == expected
     history = History()
     history.put("a")
-    history.oracle.writes["a"].anew = True
+    history.oracle.writes["a"].needs_put_id = True
     assert history.rest() == ["I1"]
 
 

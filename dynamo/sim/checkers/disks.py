@@ -224,7 +224,7 @@ class DotChecker(Checker):
         if self.oracle.has_few_ids:
             write.attempts = 2
         elif self.oracle.loss_ms < 0:
-            write.anew = True
+            write.needs_put_id = True
 
     def _write_name(self, put_id: bytes) -> str:
         return self.world.uids.get(put_id, put_id.hex())

@@ -63,7 +63,6 @@ class Write:
     """One logical put or delete, however often it was sent."""
 
     __slots__ = (
-        "anew",
         "attempts",
         "begun_ms",
         "bit",
@@ -79,6 +78,7 @@ class Write:
         "last_round_ms",
         "lifetime",
         "named",
+        "needs_put_id",
         "opaque",
         "overwriters",
         "past",
@@ -130,7 +130,7 @@ class Write:
         self.attempts = 1
         # Only its id may supersede it: a put has named it, or it got two dots in one attempt though
         # no disk lost it (`DotChecker`).
-        self.anew = False
+        self.needs_put_id = False
 
     def __repr__(self) -> str:
         what = "delete" if self.delete else "put"

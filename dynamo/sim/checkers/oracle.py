@@ -323,7 +323,7 @@ class Oracle:
         What that one has replaced is gone only if it was stored first. A CONFLICT does not list it,
         although its context covers it.
         """
-        other.anew = True
+        other.needs_put_id = True
         write.named |= other.bit
         write.past |= other.bit
         self._keys[write.key].perhaps |= other.past & ~write.past
@@ -561,7 +561,7 @@ class Oracle:
         one can remain only if the id was lost, or a node has reported an eviction.
         """
         write = self.writes.get(uid)
-        if write is None or (write.attempts < 2 and not write.anew):
+        if write is None or (write.attempts < 2 and not write.needs_put_id):
             return False
         is_id_lost = max(self.evicted_ms, self.loss_ms) >= write.begun_ms
         if at_rest and not is_id_lost and uid not in self.copied_to_removed:

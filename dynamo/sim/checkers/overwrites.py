@@ -77,7 +77,7 @@ class OverwriteChecker:
             return
         for dot in superseded.items():
             issued_ms, other = self._issued.get(dot, (0, write))
-            is_removed_by_id = other.anew or other.attempts > 1  # D5
+            is_removed_by_id = other.needs_put_id or other.attempts > 1  # D5
             if issued_ms > self._sent_ms[write] and not is_removed_by_id:
                 text = f"{write} replaces {other}, which was stored after it was sent"
                 oracle.accuse("I42", write.key, text)

@@ -113,7 +113,7 @@ def _check_growth(
     world, old = client.world, peek(before.context if before else b"")
     if old and not _unpurged(client, key, old):
         world.mark("written with a purged context")
-    if any(write.attempts > 1 or write.anew for write in client.oracle.writes_of(key)):
+    if any(write.attempts > 1 or write.needs_put_id for write in client.oracle.writes_of(key)):
         return  # a put with two dots may need a second actor
     partition = ring.partition_of(key, world.config.partitions)
     current = [x.node.replica.identity.prefix(partition) for x in world.hosts.values() if x.node]

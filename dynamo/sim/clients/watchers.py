@@ -166,7 +166,7 @@ class WatchClient(Caller):
     def _exemption(self, write: Write, missing: list[Write]) -> Exemption | None:
         """Return the exemption for restoring or lacking a write, if `missing` may be gone."""
         world, oracle = self.world, self.world.oracle
-        if write.attempts > 1 or write.anew:
+        if write.attempts > 1 or write.needs_put_id:
             return Exemption.RESENT_PUT
         members = [name for name in world.hosts if world.census.inside(name)]
         for other in missing:

@@ -240,7 +240,7 @@ def _check_key(
     ends: dict[str, int] = {}  # uid -> when it expires
     set_elements: dict[str, None] = {}  # elements of a set
     superseded: dict[bytes, None] = {}
-    if any(write.attempts > 1 or write.anew for write in oracle.writes_of(key)):
+    if any(write.attempts > 1 or write.needs_put_id for write in oracle.writes_of(key)):
         superseded = superseded_at(replicas)
     for name in replicas:
         record = rows.get(name, {}).get(storage_key)
