@@ -18,9 +18,10 @@ from msgspec.structs import replace
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext, ReadArgs, WriteArgs
 from dynamo.client.calls.changes import PLAIN
-from dynamo.client.calls.conditional import Target, conditional_put, overtaken
+from dynamo.client.calls.conditional import Target, conditional_put
 from dynamo.client.calls.edits import edit
 from dynamo.client.calls.responses import left_ms, response_of
+from dynamo.client.calls.rounds import overtaken
 from dynamo.client.errors import CodecError, ConnectionFailed, DynamoError, OperationError
 from dynamo.client.options import Level
 from dynamo.client.protocol.degrading import found_no_replica

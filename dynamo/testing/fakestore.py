@@ -19,15 +19,13 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.cluster import buckets
-from dynamo.core.cluster.items import NEWEST, Properties
+from dynamo.core.cluster.items import Properties
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import storage_key
-from dynamo.core.coordinator.editing import Edit
 from dynamo.core.coordinator.put_decision import Row, Store, decide, value_to_store
+from dynamo.core.coordinator.put_values import new_value, value_builder
 from dynamo.core.coordinator.requests import Rejected, response_values
-from dynamo.core.coordinator.updates import CrdtUpdate, check_plain
-from dynamo.core.coordinator.writes import requested_expiry_ms
-from dynamo.core.values import dvv, last_write_wins
+from dynamo.core.values import dvv
 from dynamo.core.values.causal_context import merge_contexts
 from dynamo.core.values.context import seal, unseal
 from dynamo.core.values.expiry import expiry_origin
@@ -142,15 +140,14 @@ class FakeStore:
             raise Rejected(m.BAD_CONTEXT, str(error)) from None
         if put_id in self._applied:
             return self._stored(key, row.clock, request.w, given, put_id, wall_ms)
-        builder = self._builder(request, given, bucket, wall_ms)
-        kind = dvv.CRDT if intent.action is Action.UPDATE else check_plain(request.value, flags)
+        visible = partial(self._live, key, wall_ms=wall_ms)
+        builder = value_builder(request, given, bucket, CONFIG.value_bytes_max, visible, wall_ms)
+        value = new_value(request, wall_ms, wall_ms)
         decision = decide(row, intent, given, bucket)
         if isinstance(decision, Rejected):
             raise decision
         if not isinstance(decision, Store):
             return self._conflict(request, row.clock, wall_ms)
-        expires_ms = requested_expiry_ms(request, wall_ms) if request.ttl_ms else 0
-        value = put_id, kind, wall_ms, expires_ms, request.value
         value = value_to_store(value, row, intent, decision, bucket, wall_ms)
         context = decision.context
         if builder is not None:
@@ -207,21 +204,6 @@ class FakeStore:
     def _next_id(self) -> bytes:
         self._put_ids += 1
         return self._put_ids.to_bytes(16, "big")
-
-    def _builder(
-        self, request: m.Put, given: dvv.Context, bucket: Properties, wall_ms: int
-    ) -> dvv.ValueBuilder | None:
-        """Return the value builder for an update or a last-write-wins put, else None."""
-        flags, show = request.flags, partial(self._live, request.key, wall_ms=wall_ms)
-        if flags & m.EDIT:
-            return Edit(request.value, given, CONFIG.value_bytes_max, show, bucket.ttl_ms)
-        if flags & m.UPDATE:
-            return CrdtUpdate(request.value, given, CONFIG.value_bytes_max, show)
-        if bucket.conflicts != NEWEST:
-            return None
-        if flags & m.DELETE and request.stamp_ms > 0:
-            return last_write_wins.BackdatedDelete(given, request.stamp_ms)
-        return last_write_wins.LastWritePut(given, first=True)
 
     def _keeps_newest(self, key: bytes) -> bool:
         return buckets.is_last_write_wins(self._properties, key)

@@ -21,10 +21,10 @@ from msgspec.structs import replace
 
 from dynamo.client.calls.batch import Flow, Key, Progress, batch
 from dynamo.client.calls.call_context import CallContext
-from dynamo.client.calls.conditional import Target, conditional_put, covers_values, overtaken
+from dynamo.client.calls.conditional import Target, conditional_put, covers_values
 from dynamo.client.calls.overwrite import Overwrite
 from dynamo.client.calls.responses import response_of
-from dynamo.client.calls.rounds import next_round, send
+from dynamo.client.calls.rounds import next_round, overtaken, send
 from dynamo.client.calls.scan import ScannedKey, with_pr
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol.op import PAUSE, Op

@@ -19,18 +19,12 @@ from dynamo.client.calls.responses import (
     ValuesResponse,
     response_of,
 )
-from dynamo.client.calls.rounds import is_last_round, next_round, send
+from dynamo.client.calls.rounds import is_last_round, next_round, overtaken, send
 from dynamo.client.calls.siblings import encode_replacement, payloads_of, single_value
 from dynamo.client.causality.context_cache import logical_time
-from dynamo.client.errors import (
-    KeyMissing,
-    Overtaken,
-    QuorumUnavailable,
-    WrongType,
-)
+from dynamo.client.errors import KeyMissing, QuorumUnavailable, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.protocol.op import Op, QueueTicket
-from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.params import PutParams
 from dynamo.client.unknown_fields import inherit
 from dynamo.core.base import messages as m
@@ -38,6 +32,7 @@ from dynamo.core.quorum.levels import is_degradable
 from dynamo.core.values.intents import Action
 
 MUTABLE = (list, dict, set)
+USE_A_CRDT = "Retry with a longer timeout, or use a CRDT such as a counter or a set"
 AWAIT_OUTSIDE = (
     "Define it with `def`, also for an asyncio client, and await what it needs before modify(). "
     "Or call read(key), await your function, and call put(key, value, if_match=entry)"
@@ -224,17 +219,17 @@ def read_modify_write(
     full, contexts, ticket = calls.full_key(key), calls.context_cache(), QueueTicket()
     first = calls.get_before(params, full, until, params.flags & (m.ALWAYS_AVAILABLE | m.MODIFY))
     first.ticket = ticket
-    began, rounds, is_last_write_wins = logical_time(), 0, False
+    began, is_last_write_wins = logical_time(), False
 
     def attempt(latest: ValuesResponse, action: Action) -> Op | None:
-        nonlocal began, rounds
+        nonlocal began
         contexts.read(full, began, latest.context, len(latest.values))
         if (chosen := choose(latest)) is None:
             return None
         payload, flags = chosen
         proposed = replace(params, flags=params.flags | flags, payload=payload)
         proposed = writing.with_expiry(proposed, Expiry.of(latest))
-        began, rounds = logical_time(), rounds + 1
+        began = logical_time()
         op = calls.put_op(full, until, proposed, latest.context, action)
         op.ticket = ticket
         return op
@@ -252,7 +247,7 @@ def read_modify_write(
         if not op.maybe_applied and not is_last_round(op, first.started_ms):
             return attempt(conflict, Action.IF_SAME)
         if is_last_write_wins or not may_force(conflict, op.maybe_applied):
-            raise _overtaken(op, rounds)
+            raise overtaken(full, op.maybe_applied, USE_A_CRDT)
         if op.maybe_applied:  # choosing again could apply the change twice
             return next_round(op, Action.REPLACE, op.context)
         return attempt(conflict, Action.REWRITE)
@@ -263,18 +258,3 @@ def read_modify_write(
     op = yield from deleting.remove_read_changes(calls, key, op)
     writing.record_write(calls, key, op, contexts)
     return (op, response_of(op)) if op.response.values else None
-
-
-def _overtaken(op: Op, rounds: int) -> Overtaken:
-    key, maybe_applied = shown_key(op.key), op.maybe_applied
-    what = "one attempt may have been stored" if maybe_applied else "nothing was stored"
-    tries = "once" if rounds == 1 else f"{rounds} times"
-    return Overtaken(
-        f"concurrent writes changed {key!r} {tries} during this call; {what}",
-        op="put",
-        key=key,
-        maybe_applied=maybe_applied,
-        hint="Read the key before retrying"
-        if maybe_applied
-        else "Retry with a longer timeout, or use a CRDT such as a counter or a set",
-    )

@@ -20,7 +20,9 @@ from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.causality.context_cache import ContextCache
 from dynamo.client.causality.uncertain_puts import UncertainPut
+from dynamo.client.errors import Overtaken
 from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.values.intents import Action
@@ -29,6 +31,8 @@ from dynamo.core.values.intents import Action
 type Policy = Callable[[Op], Op | None]
 
 LAST_SHARE = 4  # the last quarter of the timeout is reserved for finishing the call
+TRY_AGAIN = "Try again, or use a longer timeout"
+UNKNOWN = "Read the key to see if the write was applied: if it was, a retry can repeat it or fail"
 
 
 def send(
@@ -92,6 +96,15 @@ def is_last_round(op: Op, began_ms: int) -> bool:
     return left_ms <= max(
         (op.deadline_ms - began_ms) // LAST_SHARE, 2 * (op.ended_ms - op.asked_ms)
     )
+
+
+def overtaken(full: bytes, maybe_applied: bool, advice: str = TRY_AGAIN) -> Overtaken:
+    """Build the error for a write that lost to concurrent writes."""
+    key = shown_key(full)
+    outcome = "an earlier attempt may have been applied" if maybe_applied else "nothing was changed"
+    text = f"the write to {key!r} conflicted with concurrent writes; {outcome}"
+    hint = UNKNOWN if maybe_applied else advice
+    return Overtaken(text, op="put", key=key, maybe_applied=maybe_applied, hint=hint)
 
 
 def next_round(op: Op, action: Action, context: bytes, flags: int | None = None) -> Op:

@@ -15,6 +15,7 @@ from dynamo.core.cluster.local_replicas import LocalReplicas
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.rows.replica import StoredPut
 from dynamo.core.values import dvv
+from dynamo.core.values.crdt import CRDT_TAG
 
 BATCHED_FLAGS = (
     m.SLOPPY | m.PLAIN | m.RESERVE | m.IF_SAME | m.NO_TTL | m.ALWAYS_AVAILABLE | m.ALLOW_LOST
@@ -42,7 +43,9 @@ _other_fields = attrgetter(*[name for name in _SHARED if name not in OPTION_FIEL
 
 
 def has_batched_options(request: m.Put) -> bool:
-    """Whether a put's options allow it to be in a batch."""
+    """Whether a put's options, and the type of its value, allow it to be in a batch."""
+    if request.value.startswith(CRDT_TAG):
+        return False
     return not (request.flags & ~BATCHED_FLAGS or any(_other_fields(request)))
 
 

@@ -38,7 +38,7 @@ class Edit:
         size_max: int,
         visible_values: Callable[[dvv.Clock], list[dvv.Value]],
         default_ttl_ms: int,
-        ttl_start_ms: int = 0,
+        ttl_start_ms: int,
     ) -> None:
         try:
             self._edit: Increment | SessionChange = edits.decode(payload)

@@ -38,15 +38,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from dynamo.core.base.messages import (
-    BAD_CONTEXT,
-    DELETE,
-    INVALID,
-    PLAIN,
-    TOO_LARGE,
-    WRONG_TYPE,
-    Malformed,
-)
+from dynamo.core.base.messages import BAD_CONTEXT, INVALID, TOO_LARGE, WRONG_TYPE, Malformed
 from dynamo.core.coordinator.requests import Rejected
 from dynamo.core.values import crdt, dvv, packed
 from dynamo.core.values.causal_context import CausalContext, tag_of_put
@@ -219,16 +211,3 @@ class CrdtUpdate:
 def _with_entries(state: packed.PackedState, context: CausalContext) -> packed.PackedState:
     removed = context.entries()
     return state if removed == state.removed else state._replace(removed=removed)
-
-
-def check_plain(payload: bytes, flags: int) -> int:
-    """Validate a complete value from a client, such as an imported one, and return its flags."""
-    if flags & DELETE:
-        return dvv.TOMBSTONE
-    if payload[:1] != crdt.CRDT_TAG:
-        return dvv.PLAIN if flags & PLAIN else 0
-    try:
-        crdt.validate(payload)
-    except Malformed as error:
-        raise Rejected(INVALID, str(error)) from None
-    return dvv.CRDT

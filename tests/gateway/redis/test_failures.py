@@ -3,7 +3,7 @@
 import pytest
 
 import dynamo
-from dynamo.client.calls import conditional
+from dynamo.client.calls import conditional, rounds
 from tests.gateway.redis.fake_listener import fake as fake
 from tests.support.rings.processes.lone_node import kill_all_but
 from tests.support.servers.redis_client import RedisClient, redis_listener
@@ -90,7 +90,7 @@ def test_only_idempotent_updates_are_repeated_after_a_resent_put_has_met_a_confl
     def store_and_report_a_conflict(calls, target, decide):
         monkeypatch.setattr(conditional, "write_if", original)
         yield from original(calls, target, decide)
-        raise conditional.overtaken(target.full, True)
+        raise rounds.overtaken(target.full, True)
 
     monkeypatch.setattr(conditional, "write_if", store_and_report_a_conflict)
     result = redis(*command.split())
