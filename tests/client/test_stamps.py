@@ -5,6 +5,7 @@ import pytest
 import dynamo
 from dynamo.client.protocol.node_clock import NodeClock
 from dynamo.core.base import messages as m
+from dynamo.core.base.frames import NO_STAMP
 from dynamo.core.base.stamps import stamped_boot
 from dynamo.sim import Ring
 from dynamo.sim.hardware.network import NetworkConditions
@@ -142,3 +143,49 @@ def test_another_node_can_report_a_clock_but_not_what_the_client_has_seen():
 def test_a_frame_for_a_node_that_has_just_been_forgotten_has_no_stamp():
     """The failure of one frame can release the receiver of the next."""
     assert EngineHarness().session.stamp(5, "127.0.0.1:9")[0] == stamped_boot(0)
+
+
+def test_a_put_that_is_forwarded_on_a_stalled_first_connection_does_not_revive_a_deleted_key():
+    settings = {"timeout_ms_max": 1_000, "background_timeout_ms": 1_000}
+    with Ring(nodes=4, seed=1, partitions=1, suspicion_ms=60_000, **settings) as ring:
+        world, primary = ring.world, primary_of(ring)
+        (outsider,) = set(world.hosts) - set(world.table.owners(0))
+        links = [(outsider, primary)]
+        world.network.conditions = NetworkConditions(jitter_ms=0)  # frames keep their order
+        world.end(outsider)
+        world.network.cut(links, hold=True)
+        world.start(outsider)
+        kv, other = ring.client(via=outsider, timeout=1), ring.client()
+        other.counter("k").increment()
+        with pytest.raises(dynamo.QuorumTimeout):
+            kv.counter("k").increment()
+        del other["k"]
+        ring.advance(10)
+        world.post(world.network.mend(world.now_ms, links, hold=True))
+        ring.advance(2)
+        assert other.get("k", r="all") is None
+
+
+@pytest.mark.parametrize("call", ["put", "increment"])
+@pytest.mark.parametrize("stamp", ["missing", "of another boot", "too old"])
+def test_a_forwarded_put_with_an_unusable_stamp_is_sent_again_to_the_same_node(stamp, call):
+    with Ring(nodes=4, seed=1, partitions=1, probe_ms=2_000, suspicion_ms=20_000) as ring:
+        world, primary = ring.world, primary_of(ring)
+        (outsider,) = set(world.hosts) - set(world.table.owners(0))
+        kv = ring.client(via=outsider)
+        kv["k"] = 1
+        clocks, boot = world.hosts[outsider].node.peer_clocks, world.hosts[primary].node.boot
+        stamps = {
+            "missing": NO_STAMP,
+            "of another boot": (boot + 1, 0),
+            "too old": (boot, -(10**9)),
+        }
+        real, unusable = clocks.stamp, [stamps[stamp]]
+        clocks.stamp = lambda *args: unusable.pop() if unusable else real(*args)
+        if call == "increment":
+            kv.counter("c").increment()
+            assert kv.counter("c").value == 1
+        else:
+            assert kv.put("k", 2).acked_by[0] == primary
+        assert not unusable
+        assert kv.metrics()["retries"] == 0

@@ -42,6 +42,7 @@ class NodeContext:
 
     # Request ids count up from this value (see `RequestIds`). `Components` sets it.
     request_id_base: int
+    boot: int  # identifies this run in frames. `RollbackDetector` sets it, and may change it
 
     def __init__(
         self,

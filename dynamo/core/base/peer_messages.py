@@ -123,6 +123,7 @@ class Forward(Message, tag=39):
     request: msgspec.Raw
     ver: int
     phase: int
+    stamp: tuple[int, int] | None = None  # the receiver's boot and time; 0.10.0 sends none
 
 
 class Forwarded(Message, tag=40):

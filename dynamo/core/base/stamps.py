@@ -11,6 +11,9 @@ and time: those of a response, plus the time since then (see `client.protocol.no
 
 The response carries a fresh stamp, with which the client sends the request again. Clients of 0.10.0
 and admin commands send their own time instead, from which `DelayEstimator` estimates the age.
+
+A node stamps the puts that it forwards, with what `DelayEstimator` knows of the receiver. That time
+can be early by a whole round trip, so it is compared only with the longest timeout.
 """
 
 from __future__ import annotations
@@ -28,6 +31,17 @@ WRITES: m.Kinds = frozenset((m.Put, m.Change))
 def stamped_boot(boot: int) -> int:
     """Return the `boot` of a frame that is stamped for this boot of its receiver, or 0 for none."""
     return ~boot
+
+
+def rejection(req: int) -> m.Failed:
+    """Return the response to a request whose stamp is unusable."""
+    return m.Failed(req=req, code=m.BAD_STAMP, text="the request may have outlived its timeout")
+
+
+def may_be_late(forward: m.Forward, own_boot: int, now_ms: int, timeout_ms_max: int) -> bool:
+    """Whether a forwarded request may be older than any timeout."""
+    boot, sent_ms = forward.stamp or (own_boot, now_ms)
+    return boot != own_boot or now_ms - sent_ms >= timeout_ms_max
 
 
 class Admitted(NamedTuple):
@@ -61,9 +75,6 @@ class StampCheck:
             rejected = [x.req for x in requests if is_too_old or age_ms >= x.timeout_ms]
         if not rejected:
             return Admitted(now_ms - age_ms, requests, [])
-        numbers, text = set(rejected), "the request may have outlived its timeout"
-        return Admitted(
-            now_ms - age_ms,
-            [request for request in requests if request.req not in numbers],
-            [m.Failed(req=req, code=m.BAD_STAMP, text=text) for req in rejected],
-        )
+        numbers = set(rejected)
+        served = [request for request in requests if request.req not in numbers]
+        return Admitted(now_ms - age_ms, served, [*map(rejection, rejected)])

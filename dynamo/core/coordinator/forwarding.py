@@ -228,6 +228,7 @@ class ForwardOperation(Operation):
                 request=pack(request),
                 ver=self.ownership.ver,
                 phase=self.ownership.phase,
+                stamp=self._routing.peer_clocks.stamp(owner, now_ms),
             )
             self._replies.ahead.append((owner, message))
             self._wait_until_ms = due_ms
@@ -332,6 +333,9 @@ class Forwarding:
         if isinstance(response, m.InProgress):
             op.extend_wait(response.wait_ms)
             self.report_progress(op)
+            return
+        if isinstance(response, m.Failed) and response.code == m.BAD_STAMP:
+            op.on_stale_epoch(sender)  # this frame has brought a fresh stamp
             return
         op.record_response(sender)
         if isinstance(response, m.Failed) and _is_about_the_replica(response):

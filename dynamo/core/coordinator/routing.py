@@ -40,6 +40,7 @@ class Routing:
         self.table = context.component(OwnershipTable)
         self.detector = context.component(FailureDetector)
         self._outliers = context.component(Outliers)
+        self.peer_clocks = context.peer_clocks
         self.streams = context.component(Streams)
         self.busy_nodes = context.component(BusyNodes)
 

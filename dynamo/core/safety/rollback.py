@@ -68,10 +68,11 @@ PEERS_NEEDED = 3  # enough for any ring size, because each peer also has what ot
 
 
 class RollbackDetector:
-    """Checks this run against the boot numbers that peers remember. Frames carry `boot`."""
+    """Checks this run against the boot numbers that peers remember."""
 
     def __init__(self, context: NodeContext, ident: int) -> None:
         """`ident` consists of IDENT_BITS random bits."""
+        self._context = context
         self._duplicates = context.component(DuplicateDetector)
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
@@ -111,7 +112,7 @@ class RollbackDetector:
         self._cluster.on_trust_changed()
 
     def _begin(self, number: int) -> None:
-        self.boot = number << IDENT_BITS | self._ident
+        self._context.boot = number << IDENT_BITS | self._ident
         self._set_number(number)
 
     def _set_number(self, number: int) -> None:
@@ -189,7 +190,9 @@ class RollbackDetector:
         held, overtaken = self._cluster.boots[self._cluster.name], self._cluster.overtaken_boot
         if held is not self._item:
             return held
-        is_other = overtaken.number >= self.boot >> IDENT_BITS and overtaken.ident != self._ident
+        is_other = (
+            overtaken.number >= self._context.boot >> IDENT_BITS and overtaken.ident != self._ident
+        )
         return overtaken if is_other else None
 
     def _supersede(self, claim: m.Claim, now_ms: int) -> None:

@@ -11,7 +11,7 @@ from dynamo.client.protocol.deadlines import Deadlines
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Attempt, Op
 from dynamo.client.protocol.retries import Retries
-from dynamo.core.base import frames
+from dynamo.core.base import frames, stamps
 from dynamo.core.base import messages as m
 from dynamo.core.base.stamps import Admitted, StampCheck
 from dynamo.core.base.turn import NEVER_MS
@@ -214,3 +214,16 @@ def stamp_ignored(patcher: Patcher) -> None:
         return Admitted(now_ms, requests, [])
 
     patcher.set(StampCheck, "admit", admit)
+
+
+@bug(
+    "0.10.0: a forwarded put that a proxy had held revived a deleted key",
+    "I41",
+    trigger=scenario_with(
+        "swizzle", "kill", apart=True, timeout_ms_max=60, timeout_ms=60, longest_ms=600
+    ),
+    profile="swarm",
+)
+def forwarded_stamp_ignored(patcher: Patcher) -> None:
+    """A node serves a forwarded put whatever its stamp says."""
+    patcher.set(stamps, "may_be_late", lambda *_: False)

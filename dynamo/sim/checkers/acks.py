@@ -21,6 +21,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import Message
 from dynamo.core.base.spaces import IDS, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
@@ -51,6 +52,9 @@ class AckChecker:
         self._primary: dict[tuple[str, int], tuple[m.Put, dict[str, int]]] = {}  # those with PW
         self._received: set[bytes] = set()  # put ids
         self._sent: dict[tuple[str, int], tuple[Write, int]] = {}  # and not received yet
+        # By sender, receiver and request number: forwarded puts, and those that arrived too late.
+        self._forwarded: dict[tuple[str, str, int], tuple[bytes, int]] = {}
+        self._late: dict[tuple[str, str, int], bytes] = {}
         self._put_ids: dict[Write, bytes] = {}
         self.acknowledged: list[Acknowledged] = []  # only with several sites
         # Key -> each plain put with its last request, and when that was sent.
@@ -69,6 +73,25 @@ class AckChecker:
         if put.put_id not in self._received:
             self._received.add(put.put_id)
             self._world.mark("put received")
+
+    def note_forward_sent(self, sender: Host, receiver: str, req: int, put: m.Put) -> None:
+        """Remember when a put was forwarded."""
+        self._forwarded[sender.name, receiver, req] = put.key, self._world.now_ms
+
+    def note_forward_received(self, sender: str, host: Host, req: int) -> None:
+        """Remember a forwarded put if its id may have been forgotten."""
+        if sent := self._forwarded.pop(link := (sender, host.name, req), None):
+            key, sent_ms = sent
+            if self._world.now_ms - sent_ms - host.frozen_for_ms > self._world.config.id_memory_ms:
+                self._world.mark("forwarded put too old")
+                self._late[link] = key
+
+    def check_forward_response(self, host: Host, sender: str, message: m.Forwarded) -> None:
+        """Check that a node has not stored a put that was forwarded too long ago (I41)."""
+        key = self._late.pop((sender, host.name, message.req), None)
+        if key and isinstance(unpack(message.answer, m.TO_CLIENT), m.PutOk):
+            text = f"{host.name} accepts a put that {sender} forwarded longer ago than any timeout"
+            self._world.oracle.accuse("I41", key, text)
 
     def watch(self, client: str, write: Write, put: m.Put) -> None:
         """Remember a put attempt, so that the disks can be checked when it is acknowledged."""

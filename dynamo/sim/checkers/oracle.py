@@ -91,7 +91,7 @@ Violations are reported under these ids, each checked in whole or in part:
                 upgraded, and any earlier release keeps the gate closed (`peer_releases`)
   I40  end      after a lost table, no read returns an older state, and reads fail only for keys
                 that no replica has and that were not written since (`loss_drill`)
-  I41  whole    a node accepts no put of a client that is so old that its id may have been forgotten
+  I41  whole    a node accepts no put that is so old that its id may have been forgotten
                 (`acks`)
   I42  whole    an overwrite replaces no value that was stored after it was sent (`overwrites`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks; no

@@ -141,6 +141,8 @@ class ManualRing:
             received.append(checked(message, m.TO_CLIENT))
             return
         message = checked(message, m.FROM_PEER)
+        if type(message) is m.Forward:  # this ring has no frames, whose headers provide stamps
+            message.stamp = None
         entry = (src, dst, message)
         self.sent.append(entry)
         if type(message) is m.Chunk and 0 < message.size == message.offset + len(message.data):
