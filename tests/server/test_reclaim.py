@@ -64,7 +64,7 @@ class FakeStore:
     def catch_up(self, timeout_s):
         self.waits += 1
 
-    def compact(self, space=None):
+    def compact(self, space=None, erase=False):
         self.jobs.append(SimpleNamespace(running=True, error="", advance=lambda: None, space=space))
         return self.jobs[-1]
 

@@ -70,7 +70,8 @@ class Compactable(StoreFiles, Protocol):
 
     def compaction_bytes(self, space: int | None) -> int: ...
 
-    def compact(self, space: int | None = None) -> Job: ...
+    def compact(self, space: int | None = None, erase: bool = False) -> Job:
+        """With `erase`, no file keeps any part of a deleted value afterwards."""
 
 
 class Reclaimer:
@@ -177,11 +178,11 @@ class Reclaimer:
         ]
 
     def _start(self, store: Compactable, space: int | None, now_ms: int) -> None:
-        self._requested = False
+        erase, self._requested = self._requested, False
         self._began_ms, self._bytes_before = now_ms, store.disk_bytes()
         self._left_bytes = store.obsolete.total
         store.obsolete.begin_compaction(space)
-        self._job = store.compact(space)
+        self._job = store.compact(space, erase)
 
     def _finish(self, store: Compactable, error: str, now_ms: int) -> None:
         self._job, self._error = None, error

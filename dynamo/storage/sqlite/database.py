@@ -135,7 +135,7 @@ def open_read_write(path: Path, cache_bytes: int | None = None) -> sqlite3.Conne
             PRAGMA auto_vacuum = INCREMENTAL;
             PRAGMA journal_mode = WAL;
             PRAGMA synchronous = NORMAL;
-            PRAGMA secure_delete = OFF;
+            PRAGMA secure_delete = FAST;
             PRAGMA temp_store = MEMORY;
             PRAGMA cache_size = -{(cache_bytes or CACHE_BYTES) >> 10};
             """

@@ -354,12 +354,12 @@ class SqliteStore(DiskStore):
         with closing(self.snapshot()) as snapshot:
             snapshot.save(path)
 
-    def compact(self, space: int | None = None) -> Vacuum:
+    def compact(self, space: int | None = None, erase: bool = False) -> Vacuum:
         """Start to return the free pages of all spaces, or return the job that is doing so."""
         if not self._open:
             self._raise_closed()
         if self._compaction is None or not self._compaction.running:
-            self._compaction = Vacuum(self._maintain, self._is_log_full, self._density_min())
+            self._compaction = Vacuum(self._maintain, self._is_log_full, self._density_min(), erase)
             self._compaction.advance()
         return self._compaction
 
