@@ -54,7 +54,8 @@ class Options:
     timeout_ms: int = 1_000
     # How many nodes are tried in sequence before an operation fails early.
     tries: int = 3
-    # Whether a merged value is written back. None: only for a bucket's or client's merge function.
+    # Whether a merged value is written back. None: only from eight siblings, and only for a
+    # bucket's or client's merge function.
     write_back: bool | None = None
 
     seeds: tuple[str, ...] = (f"127.0.0.1:{DEFAULT_PORT}",)

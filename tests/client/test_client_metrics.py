@@ -19,7 +19,7 @@ pytestmark = pytest.mark.thorough
 
 def test_requests_are_counted_by_outcome() -> None:
     with Ring(nodes=3) as ring:
-        kv = ring.client(merge=dynamo.merge.union)
+        kv = ring.client(merge=dynamo.merge.union, write_back=True)
         kv.put("k", ["a"], context=None)
         kv.put("k", ["b"], context=None)
         assert sorted(kv["k"]) == ["a", "b"]  # written back: a third put

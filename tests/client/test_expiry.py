@@ -52,7 +52,10 @@ def resolving(call):
 REWRITES = {
     "modify": (False, lambda b, key: b.modify(key, lambda old: [*old, "b"])),
     "modify with merge": (True, lambda b, key: b.modify(key, list, merge=merge.union)),
-    "write-back": (True, lambda b, key: b.bucket("b", merge=merge.union).get(key)),
+    "write-back": (
+        True,
+        lambda b, key: b.with_options(write_back=True).get(key, merge=merge.union),
+    ),
     "resolve after get": (True, resolving(lambda b, key: b[key])),
     "resolve after read": (True, resolving(lambda b, key: b.read(key).value)),
     "resolve after modify": (True, resolving(lambda b, key: b.modify(key, list))),

@@ -69,7 +69,7 @@ def test_a_repeated_write_back_is_older_than_a_put_that_arrived_meanwhile(ring, 
 
 def test_a_write_back_is_older_than_a_put_in_another_site():
     with Ring(sites={"eu": 1, "us": 1}, seed=1, partitions=1) as ring:
-        kv = ring.client(site="eu", merge=newest)
+        kv = ring.client(site="eu", merge=newest, write_back=True)
         add_siblings(kv, [1, 2])
         ring.cut_off("us")
         ring.advance(1)
@@ -229,7 +229,7 @@ REWRITES = [by_modify, by_get, by_resolve, by_scan]
 @pytest.mark.parametrize("rewrite", REWRITES)
 @pytest.mark.parametrize("default", [None, 2], ids="default={}".format)
 def test_a_value_that_expires_during_a_rewrite_stays_expired(ring, rewrite, default):
-    kv = ring.client(timeout=9)
+    kv = ring.client(timeout=9, write_back=True)
     kv.set_properties(ttl=default)
     add_siblings(kv, [1, 2], ttl=2)
     rewrite(kv, lambda: ring.advance(2.5))
@@ -238,7 +238,7 @@ def test_a_value_that_expires_during_a_rewrite_stays_expired(ring, rewrite, defa
 
 @pytest.mark.parametrize("rewrite", REWRITES)
 def test_a_default_ttl_that_ends_during_a_rewrite_is_renewed(ring, rewrite):
-    kv = ring.client(timeout=9)
+    kv = ring.client(timeout=9, write_back=True)
     kv.set_properties(ttl=2)
     add_siblings(kv, [1, 2])
     rewrite(kv, lambda: ring.advance(2.5))

@@ -17,7 +17,7 @@ class User:
 
 
 def test_merged_values_expire_with_the_last_of_them() -> None:
-    client = ScriptedClient(dynamo.merge.union)
+    client = ScriptedClient(dynamo.merge.union, write_back=True)
     answer = get_ok(b"c", ["a"], ["b"])
     for value in answer.values:
         value.append(value[0] + 60_000)  # by the coordinator's clock

@@ -125,7 +125,7 @@ def test_a_timed_out_touch_does_not_let_a_delete_remove_an_unread_value():
 
 
 def test_a_delete_removes_a_merge_write_back_that_timed_out():
-    kv = FakeClient().bucket("b", merge=sum)
+    kv = FakeClient(write_back=True).bucket("b", merge=sum)
     kv.put("k", 1, context=None)
     kv.put("k", 2, context=None)
     kv.time_out("k", applied=True, op="put")

@@ -93,7 +93,7 @@ def test_a_network_partition_leaves_siblings_that_a_put_does_not_replace(ring, e
     if end == "resolve":
         raised.value.resolve(3)
     elif end == "merge":
-        kv.bucket("default", merge=max).get("k")
+        kv.bucket("default", merge=max).with_options(write_back=True).get("k")
     else:
         kv.delete("k")
     assert kv.read("k").siblings == ([] if end == "delete" else [3])

@@ -236,7 +236,10 @@ def test_a_get_that_outlives_its_request_records_its_write_back_in_that_request(
         request.close()
         return max(values)
 
-    assert kv.bucket("default", merge=merge_and_end_request).get("k") == "other"
+    assert (
+        kv.bucket("default", merge=merge_and_end_request).with_options(write_back=True).get("k")
+        == "other"
+    )
     write_elsewhere(kv, "later")
     in_thread(kv.put, "k", "plain")
     assert kv.read("k").siblings == ["plain"]

@@ -219,7 +219,7 @@ CALLS = {
 
 
 def merged_by(merge, *siblings):
-    kv = FakeClient()
+    kv = FakeClient(write_back=True)
     kv.conflict("k", *siblings)
     return kv, kv.bucket("default", User, merge=merge)
 

@@ -167,7 +167,7 @@ def test_a_merged_value_has_the_unknown_fields_of_all_siblings(merge, call):
     kv = FakeClient()
     first, second = {"name": "Ada", "tags": ["b"], "age": 1}, {"name": "Ada", "tags": ["a"]}
     kv.conflict("ada", first, second | {"age": 1, "email": "a@b"})
-    old = kv.bucket("default", User, merge=merge)
+    old = kv.bucket("default", User, merge=merge).with_options(write_back=True)
     arguments = {"get": (), "modify": (lambda user: user,), "put": (User("Ada"),)}[call]
     getattr(old, call)("ada", *arguments)
     assert kv["ada"] == {"name": "Ada", "tags": ["a", "b"], "age": 1, "email": "a@b"}
@@ -189,7 +189,7 @@ def test_a_merge_function_that_chooses_a_sibling_keeps_exactly_that_one(merge):
     kv = FakeClient()
     chosen = {"name": "Zoe", "tags": [], "email": "z"}
     kv.conflict("k", chosen, {"name": "Ada", "email": "a", "age": 1})
-    kv.bucket("default", User, merge=merge).get("k")
+    kv.bucket("default", User, merge=merge).with_options(write_back=True).get("k")
     assert kv["k"] == chosen
 
 
@@ -270,7 +270,7 @@ def test_max_chooses_the_same_sibling_in_any_order_if_only_unknown_fields_differ
         points: int
         unknown: UnknownFields = field(default_factory=UnknownFields)
 
-    kv = FakeClient()
+    kv = FakeClient(write_back=True)
     a, b = {"points": 1, "by": "a"}, {"points": 1, "by": "b"}
     kv.conflict("ab", a, b)
     kv.conflict("ba", b, a)

@@ -46,7 +46,7 @@ def test_equal_resolutions_end_a_conflict_and_keep_its_expiry(ring):
 
 
 def test_a_write_back_and_modify_keep_a_default_ttl(ring):
-    with ring.client(timeout=20, merge=max) as client:
+    with ring.client(timeout=20, merge=max, write_back=True) as client:
         kv = client.bucket("expiring")
         kv.set_properties(ttl=600)
         for value in (1, 2):
@@ -58,7 +58,10 @@ def test_a_write_back_and_modify_keep_a_default_ttl(ring):
 
 @pytest.mark.parametrize("conflicts", ["siblings", "newest"])
 def test_must_exist_keeps_an_expiry_and_does_not_undo_a_delete(ring, conflicts):
-    with ring.client(timeout=20, merge=max) as client, ring.client(timeout=20) as other:
+    with (
+        ring.client(timeout=20, merge=max, write_back=True) as client,
+        ring.client(timeout=20) as other,
+    ):
         kv = client.bucket(conflicts)
         kv.set_properties(conflicts=conflicts, ttl=600)
 

@@ -54,7 +54,7 @@ ADDED = {
     "GET": [0], "RING": ["", ""], "STATUS": ["", []], "STATUS_IS": [""],
     "PUT_OK": [b"", 0, 0, 0, 0, None, None, 0, False],
     "GET_OK": [0, b"", 0, 0, 0, None, 0, None, None, False],
-    "CONFLICT": [0, 0, 0],
+    "CONFLICT": [0, 0, 0], "FORWARD": [None],
     "ASK_ID": [0], "ID_IS": [0, 1], "REPLICATE_OK": [0],
     "KEYS": [0], "PARENTS": [False], "LEAVES": [0, None, 0],
     "ROOTS_ARE": [None, None], "KEYS_ARE": [None, 0],

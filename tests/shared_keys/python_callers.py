@@ -23,7 +23,7 @@ class PythonCaller(Caller):
     def __init__(self, process: str, number: int, round_: Round, client: Any) -> None:
         super().__init__(process, number, round_)
         self.kv = client.bucket(round_.bucket)
-        self.with_newest = client.bucket(round_.bucket, merge=newest)
+        self.with_newest = client.bucket(round_.bucket, merge=newest).with_options(write_back=True)
         self.with_union = client.bucket(round_.bucket, merge=union)
 
     async def call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:

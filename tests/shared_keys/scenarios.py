@@ -97,7 +97,7 @@ class Scenario:
     def options(self, merges):
         return {
             "merge": self.rng.choice(merges),
-            "write_back": self.rng.random() < 0.9,
+            "write_back": self.rng.choices([True, None, False], [6, 3, 1])[0],
             "plain_writes": self.rng.random() < 0.1,
         }
 

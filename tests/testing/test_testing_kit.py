@@ -269,8 +269,8 @@ def test_injected_conflict_is_resolved_by_the_merge_function(fake: FakeClient) -
     carts.conflict("7", ["tea", "jam"], ["tea", "milk"])
     assert fake.bucket("carts").read("7").siblings == [["tea", "jam"], ["tea", "milk"]]
     assert sorted(carts.get("7") or []) == ["jam", "milk", "tea"]
-    assert not carts.read("7").conflict
-    assert [call.op for call in fake.calls] == ["put", "get", "get", "put", "get"]
+    assert carts.read("7").conflict
+    assert [call.op for call in fake.calls] == ["put", "get", "get", "get"]
 
 
 @pytest.mark.parametrize("applied", [True, False])

@@ -35,7 +35,7 @@ from dynamo.client.calls.results import Entry, LiveEntry, Written, expiry_of
 from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.calls.siblings import merge_siblings, single_value
 from dynamo.client.calls.trace import summary
-from dynamo.client.calls.write_back import write_back
+from dynamo.client.calls.write_back import MANY_SIBLINGS, write_back
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.context_cache import ContextCache, logical_time
 from dynamo.client.errors import (
@@ -95,8 +95,8 @@ def get(
     if isinstance(siblings, Identical) and chosen is merges.raise_:
         return siblings[0]  # no write-back: another client's merge function may count them
     merged = merge_siblings(calls, key, siblings, response, chosen)
-    option = calls.options.write_back
-    if (merge is None if option is None else option) and not response.degraded:
+    option, is_due = calls.options.write_back, merge is None and len(values) >= MANY_SIBLINGS
+    if (is_due if option is None else option) and not response.degraded:
         yield from write_back(calls, key, until, response, merged, chosen, contexts)
     return merged
 

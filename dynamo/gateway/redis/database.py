@@ -140,9 +140,6 @@ class Database:
         read: m.GetOk = response_of(await self.view._driver.run_op(op))
         calls.classify_read(op)
         calls.callers.shared.record_context(op.key, read.context, len(read.values))
-        if len(read.values) > 1 and _hides_longer_lived(read.values) and not read.degraded:
-            with suppress(DynamoError):  # the older sibling must not reappear
-                await self.update(key, lambda item: (None, item and Item(*item)))
         return _item(read.values[0]) if read.values else None
 
     async def set(self, key: bytes, item: Item) -> None:
@@ -256,12 +253,6 @@ def _stored_item(read: m.GetOk) -> Item | None:
         return None
     payload, expiry = _item(read.values[0])
     return Item(_StoredPayload(payload), expiry)
-
-
-def _hides_longer_lived(values: list[Any]) -> bool:
-    """Whether the newest of several siblings expires before another one."""
-    newest, *others = (_item(value).expiry.end_ms() for value in values)
-    return newest is not None and any(end is None or end > newest for end in others)
 
 
 def _put_params(calls: CallContext, item: Item | None) -> PutParams:

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import structs
 
-from dynamo.client.calls import write_back, writing
+from dynamo.client.calls import operations, write_back, writing
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.causality.caller_contexts import CallerContexts
 from dynamo.client.causality.own_puts import OwnPuts
@@ -27,6 +27,7 @@ from dynamo.sim.bugs.triggers import UNDER_REPLICATED, scenario_with
 bug = BugRegistry("swarm")
 
 MERGING = scenario_with(weights={"read": 2, "blind": 1}, merges=True)
+MERGING_BY_DEFAULT = scenario_with(weights={"read": 2, "blind": 1}, merges=True, write_back=None)
 # Concurrent calls of `modify` on different coordinators leave siblings, which they then merge.
 MODIFYING = scenario_with(weights={"amend": 3, "remove": 2, "blind": 2}, apart=True, keys=1)
 # Readers merge many siblings, some of which the coordinator of their write-back has not received.
@@ -156,3 +157,9 @@ def plain_writes_ignored(patcher: Patcher) -> None:
         return real(calls, *rest)
 
     patcher.set(writing, "put", put)
+
+
+@bug("0.10.0: a get revived a deleted key", "I35", trigger=MERGING_BY_DEFAULT, profile="swarm")
+def few_siblings_written_back(patcher: Patcher) -> None:
+    """A get with default options writes back the merged value of two siblings."""
+    patcher.set(operations, "MANY_SIBLINGS", 2)

@@ -122,6 +122,7 @@ class SimulatedBucket(ValueCoder):
             always_available=profile.always_available,
             on_context_lost="raise",
             plain_writes=self.has_plain_writes,
+            write_back=profile.write_back,
         )
         self.process = Process(profile, client.rng) if is_separate else client.process
         self.calls = kind(client, self.process, options, self)

@@ -29,6 +29,8 @@ from dynamo.sim.clients.call_contexts import SimulatedBucket, SimulatedCalls
 from dynamo.sim.clients.client_profiles import ClientProfile, Levels
 from dynamo.sim.clients.workload import CODEC, Cancelled, KnownState, PutResult, SimClient
 
+WRITTEN_BACK_MIN = 8  # siblings, with default options
+
 type Steps[R] = Generator[list[Op] | int, None, R]  # part of a lane
 
 
@@ -192,6 +194,8 @@ class ObservedCall(SimulatedBucket):
         if progress.first_put is None:
             progress.first_put = op
             self._check_basis(op, write)
+            if self.is_get and self.calls.options.write_back is None:
+                self._check_write_back_is_due(op, write)
         elif last is not None and self.is_get:
             self._check_merged_again(op, write, last)
         return None
@@ -289,6 +293,11 @@ class ObservedCall(SimulatedBucket):
                     text = f"{write} replaces {other}, but has not read {unread}"
                     oracle.accuse("I35", op.key, text)
             oracle.name(write, other)
+
+    def _check_write_back_is_due(self, op: Op, write: Write) -> None:
+        if (count := len(self.progress[op.key].values[op.context])) < WRITTEN_BACK_MIN:
+            text = f"a get with default options stores {write} for only {count} siblings"
+            self._client.oracle.accuse("I35", op.key, text)
 
     def _check_merged_again(self, op: Op, write: Write, rejected: Op) -> None:
         """Check that a write-back omits only values that other writes have replaced."""

@@ -75,7 +75,8 @@ class ClientProfile:
     spanning: float = 0.0  # share of puts and gets with `sites` 2 or "all"
     varied: float = 0.0  # share of calls that change one or two options, see `vary`
     callers: tuple[str, ...] = ("thread",)  # the kinds that run its actions, see `process`
-    merges: bool = False  # it has a merge function, whose result is written back
+    merges: bool = False  # it has a merge function
+    write_back: bool | None = True  # the client option
     cached_keys: int = 0  # the size of each context cache; 0 for the default
     context_bytes: int = CONTEXT_BYTES_DEFAULT  # its `max_context_bytes`
     large_scale: int = 1  # multiplies the size of the `large` values

@@ -161,7 +161,9 @@ CALL_OPTIONS = {
 CALLERS = {
     "requests": _feature(workloads.callers("request"), chance=0.4),
     "sessions": _feature(workloads.callers("session"), actions(reread=6), seen="read in a session"),
-    "merge functions": _feature(call_option(merges=(True,)), seen="merged value written back"),
+    "merge functions": _feature(
+        call_option(merges=(True,), write_back=(True, None)), seen="merged value written back"
+    ),
     "small context caches": _feature(
         call_option(cached_keys=(1, 2, 4), context_bytes=(600, 2_000, 1 << 20)),
         actions(bulk=2, auto=4),

@@ -85,11 +85,14 @@ def put_siblings(kv, ttl):
     until(try_once)
 
 
-def test_an_older_sibling_does_not_outlive_the_value_that_was_served(redis, kv):
+def test_a_get_keeps_all_siblings_and_a_set_replaces_them(redis, kv):
     put_siblings(kv, 1_000)
+    before = kv.read("k")
     assert redis("GET", "k") == b"2"
-    assert kv["k"] == b"2"
-    assert 0 < kv.ttl("k") <= 1_000
+    assert (kv.read("k").siblings, kv.read("k").context) == (before.siblings, before.context)
+    assert len(before.siblings) == 2
+    assert redis("SET", "k", "3") == "OK"
+    assert kv.read("k").siblings == [b"3"]
 
 
 def test_a_set_overwrites_what_changed_since_its_get(redis, kv):

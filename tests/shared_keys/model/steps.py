@@ -43,7 +43,7 @@ class Steps:
     key: Key
     caller: Caller
     merge: object = None
-    write_back: bool = True
+    write_back: bool | None = None
     plain_writes: bool = False
     began: int = field(default_factory=tick)
     gives_up_with: tuple = ()  # the errors that it may raise once it is late
