@@ -136,7 +136,7 @@ def test_stores_alternate_and_are_compared_with_both_variants_of_dynamo(
 
 @pytest.mark.heavy
 @pytest.mark.net
-def test_separate_processes_create_siblings_unless_the_last_write_wins(
+def test_the_updates_of_separate_processes_create_no_siblings(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs, run = {}, measure.Trial.run
@@ -151,7 +151,7 @@ def test_separate_processes_create_siblings_unless_the_last_write_wins(
     words = "peers --stores dynamo,dynamo-lww,rocksdb --workloads shared --in-flight 1,3 --png"
     words += " --durability fsync --seconds 0.5 --warm-up 0 --repeats 1 --keys 5"
     assert command.main([*words.split(), "--out", str(tmp_path)]) in (command.OK, command.NOT_VALID)
-    assert runs == {False: (3, True), True: (3, False)}
+    assert runs == {False: (3, False), True: (3, False)}
     default, _ = json.loads((tmp_path / "result.json").read_text())["cells"]
     assert default["in_flight"] == 3
     assert default["ratio_last_write_wins"]["ratio"] > 0
