@@ -16,6 +16,7 @@ import dynamo.sim
 from dynamo.client import deadlines
 from dynamo.client.causality import scopes
 from dynamo.testing import FakeClient
+from dynamo.testing.fakestore import FakeStore
 
 
 @pytest.fixture
@@ -243,3 +244,27 @@ def test_a_get_that_outlives_its_request_records_its_write_back_in_that_request(
     write_elsewhere(kv, "later")
     in_thread(kv.put, "k", "plain")
     assert kv.read("k").siblings == ["plain"]
+
+
+def end_request_during_next_call(monkeypatch):
+    request, perform = ExitStack(), FakeStore.perform
+    request.enter_context(dynamo.request())
+    monkeypatch.setattr(FakeStore, "perform", lambda *args: request.close() or perform(*args))
+
+
+@pytest.mark.parametrize("call", ["get", "read"])
+def test_a_read_that_outlives_its_request_is_no_read_of_other_threads(kv, monkeypatch, call):
+    end_request_during_next_call(monkeypatch)
+    getattr(kv, call)("k")
+    write_elsewhere(kv, "later")
+    in_thread(kv.put, "k", "plain")
+    assert kv.read("k").siblings == ["plain"]
+
+
+def test_an_update_that_outlives_its_request_keeps_the_reads_of_threads(kv, monkeypatch):
+    kv.set("s").add("read")
+    assert kv.set("s").value == {"read"}
+    end_request_during_next_call(monkeypatch)
+    kv.set("s").add("unread")
+    kv.delete("s")
+    assert kv.set("s").value == {"unread"}

@@ -196,7 +196,7 @@ class Raw:
         calls, began = self._calls, logical_time()
         op = calls.get_op(calls.full_key(key), calls.deadline_ms(), flags=calls.availability)
         op = self._driver.run_op(op)
-        entry = operations.entry_of(calls, key, began, op, Entry)
+        entry = operations.entry_of(calls, key, began, op, Entry, calls.context_cache())
         return entry, StoredKey.of(response_of(op)).values
 
     def rewrite(self, key: Any, value: Stored, context: bytes) -> Written:

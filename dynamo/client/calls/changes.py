@@ -221,6 +221,7 @@ def update(
     if not changes:
         return
     full, until, context = calls.full_key(key), calls.deadline_ms(), b""
+    contexts = calls.context_cache()
     if any(verb == cv.REMOVE for _, verb, *_ in changes):
         op = yield from _read(calls, full, until)
         read = calls.read_before_write(op)
@@ -237,7 +238,7 @@ def update(
     outlasts_try = len(changes) // CHANGES_PER_MS > calls.options.timeout_ms // calls.options.tries
     op.at_most_once = outlasts_try or not cv.repeatable(changes)
     yield op
-    calls.context_cache().updated(full, response_of(op).context)
+    contexts.updated(full, response_of(op).context)
 
 
 def value(calls: CallContext, key: Key, kind: int) -> Flow[Any]:

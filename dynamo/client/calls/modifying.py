@@ -93,7 +93,7 @@ def modify(
     merge: Merge | None = None,
 ) -> Flow[Any]:
     """Apply `change` to the current value and store the result, retrying on concurrent writes."""
-    chosen = calls.merge_function(merge)
+    chosen, contexts = calls.merge_function(merge), calls.context_cache()
     attempts = _Modification(calls, key, change, default, chosen)
     params, flags = calls.put_params(options), calls.conditional_availability
     # A merge must not discard the values that a degraded read could not see.
@@ -119,7 +119,6 @@ def modify(
     params = replace(writing.with_expiry(params, Expiry.of(response)), payload=payload)
     params = params.as_rewrite(response.values[0][m.VALUE_STAMP_MS])
     repeat = calls.put_op(op.key, op.deadline_ms, params, response.context, Action.REWRITE)
-    contexts = calls.context_cache()
     yield from send(calls, repeat, contexts)
     if type(repeat.response) is m.PutOk:  # otherwise the change is still stored
         writing.record_write(calls, key, repeat, contexts)

@@ -125,19 +125,20 @@ def read(calls: CallContext, key: Key, options: ReadArgs = DEFAULT_READ) -> Flow
 
 
 def _read(calls: CallContext, key: Key, op: Op) -> Flow[Entry[Any]]:
-    began = logical_time()
+    contexts, began = calls.context_cache(), logical_time()  # its request may end meanwhile
     yield op
     if calls.session is not None:
         op = yield from calls.fresh(op.key, op)
-    return entry_of(calls, key, began, op, Entry)
+    return entry_of(calls, key, began, op, Entry, contexts)
 
 
-def entry_of[E: Entry[Any]](calls: CallContext, key: Key, began: int, op: Op, kind: type[E]) -> E:
+def entry_of[E: Entry[Any]](
+    calls: CallContext, key: Key, began: int, op: Op, kind: type[E], contexts: ContextCache
+) -> E:
     """Build the entry for a finished get, and record that the caller has read the key."""
     response: m.GetOk = response_of(op)
     full, context, values = op.key, response.context, response.values
     siblings = calls.decode_all(key, values)
-    contexts = calls.context_cache()
     calls.classify_read(op)
     if not contexts.updates_shared:
         calls.callers.shared.record_context(full, context, len(values))
@@ -162,7 +163,8 @@ def entry_of[E: Entry[Any]](calls: CallContext, key: Key, began: int, op: Op, ki
 
 def scanned_entry[E: Entry[Any]](calls: CallContext, scanned: ScannedKey, kind: type[E]) -> E:
     """Build a scan's next entry. Prefetched keys count as read only from this point."""
-    return entry_of(calls, shown_key(scanned.full), scanned.began, scanned.op, kind)
+    key = shown_key(scanned.full)
+    return entry_of(calls, key, scanned.began, scanned.op, kind, calls.context_cache())
 
 
 def listed_entry(calls: CallContext, scanned: ScannedKey) -> LiveEntry[Any]:
