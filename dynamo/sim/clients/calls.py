@@ -76,6 +76,7 @@ class ObservedCall(SimulatedBucket):
         super().__init__(client, kind, profile, levels, is_separate)
         self.returned: Any = None  # its result, unless it raised
         self.caller = self.process.current
+        self._author = self.caller.author()
         self.ops: list[Op] = []  # its gets and puts
         self.writes: list[Write] = []
         self.known: dict[bytes, KnownState] = {}  # from the last response for each key
@@ -98,6 +99,7 @@ class ObservedCall(SimulatedBucket):
     def run[R](self, flow: Flow[R] | Generator[list[Op], list[Op], R]) -> Steps[R]:
         """Run a flow or a batch to its end, unless the application cancels it."""
         running: Any = flow
+        self._author = self.caller.author()  # its request may have ended since `__init__`
         if self.caller.session is not None:
             running = self.caller.session.memory.binding.apply(running, interrupt=False)
         step, open_ops = None, OpenOps()
@@ -190,7 +192,7 @@ class ObservedCall(SimulatedBucket):
             self._check_named_puts(op, write)
         op.waiter = write.uid
         self.writes.append(write)
-        self.process.authors[write.uid] = self.caller.identity
+        self.process.authors[write.uid] = self._author
         if progress.first_put is None:
             progress.first_put = op
             self._check_basis(op, write)
@@ -275,7 +277,7 @@ class ObservedCall(SimulatedBucket):
 
     def _check_named_puts(self, op: Op, write: Write) -> None:
         """Check that a put names only its caller's uncertain puts, and let it replace them."""
-        world, oracle, caller = self._client.world, self._client.oracle, self.caller.identity
+        world, oracle, caller = self._client.world, self._client.oracle, self._author
         world.mark("put names an uncertain put")
         # The oracle cannot interpret a corrupt context, which the node rejects.
         is_known = not write.opaque and bool(write.past or not op.context)

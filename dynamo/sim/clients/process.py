@@ -44,6 +44,11 @@ class SimulatedCaller:
     thread_locals: Any = field(default_factory=SimpleNamespace)
     session: Session | None = None
     seen: dict[bytes, Seen] = field(default_factory=dict)  # what a session has read and written
+    has_ended: bool = False  # a request; its remaining lanes continue as threads
+
+    def author(self) -> Identity:
+        """Return whose call one that begins now is."""
+        return self.identity._replace(scope=THREADS) if self.has_ended else self.identity
 
 
 class RepeatableArchive(Archive):
@@ -152,7 +157,8 @@ class Process(callers.Callers):
             step = partial(per_request(asgi)({"type": "http"}, None, None).send, None)
         else:
             step = partial(next, iter(per_request(lambda environ, start: body())({}, None)))
-        yield from self._run(self._new_caller(), step)
+        yield from self._run(request := self._new_caller(), step)
+        request.has_ended = True
         return results[0]
 
     def _session(self) -> SimulatedCaller:
