@@ -153,12 +153,12 @@ class Process(callers.Callers):
         async def asgi(scope: Any, receive: Any, send: Any) -> None:
             await body()
 
-        if self._rng.random() < 0.5:
+        if is_asgi := self._rng.random() < 0.5:
             step = partial(per_request(asgi)({"type": "http"}, None, None).send, None)
         else:
             step = partial(next, iter(per_request(lambda environ, start: body())({}, None)))
         yield from self._run(request := self._new_caller(), step)
-        request.has_ended = True
+        request.has_ended = is_asgi  # the WSGI body is never closed
         return results[0]
 
     def _session(self) -> SimulatedCaller:
