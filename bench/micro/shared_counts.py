@@ -47,7 +47,7 @@ async def put_siblings(kv: Any, key: str, value: bytes) -> None:
 
 
 async def get_merged(kv: Any, key: str, value: bytes) -> None:
-    await kv.bucket("default", merge=max).get(key)
+    await kv.with_options(write_back=True).get(key, merge=max)
 
 
 async def fill_if_missing(kv: Any, key: str, value: bytes) -> None:
