@@ -163,6 +163,8 @@ class PodScheduler:
             if messages and not claims:
                 is_stale_boot = host.is_ghost(sender, boot, self.now_ms, CONFIG.suspicion_ms)
                 messages = [x for x in messages if not is_stale_boot or type(x) in m.FROM_GHOST]
+            if messages:  # for the stamps of forwarded puts
+                node.peer_clocks.age_ms(sender, boot, sent_ms, self.now_ms)
             inbox += [(sender, message, sent_ms) for message in messages]
         return inbox
 
