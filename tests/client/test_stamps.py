@@ -7,6 +7,7 @@ from dynamo.client.protocol.node_clock import NodeClock
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import NO_STAMP
 from dynamo.core.base.stamps import stamped_boot
+from dynamo.core.coordinator.epoch_check import REFUSALS_MAX
 from dynamo.sim import Ring
 from dynamo.sim.hardware.network import NetworkConditions
 from tests.client.engine_harness import EngineHarness
@@ -189,3 +190,18 @@ def test_a_forwarded_put_with_an_unusable_stamp_is_sent_again_to_the_same_node(s
             assert kv.put("k", 2).acked_by[0] == primary
         assert not unusable
         assert kv.metrics()["retries"] == 0
+
+
+def test_a_replica_that_keeps_rejecting_the_stamp_is_given_up():
+    with Ring(nodes=4, seed=1, partitions=1) as ring:
+        world, primary = ring.world, primary_of(ring)
+        (outsider,) = set(world.hosts) - set(world.table.owners(0))
+        clocks, asked = world.hosts[outsider].node.peer_clocks, []
+        kv = ring.client(via=outsider, timeout=5)
+        kv["other"] = 1
+        real = clocks.stamp
+        clocks.stamp = lambda x, now_ms: (
+            asked.append(x) or (NO_STAMP if x == primary else real(x, now_ms))
+        )
+        assert kv.put("k", 1).acked_by[0] != primary
+        assert asked.count(primary) == 1 + REFUSALS_MAX

@@ -66,6 +66,7 @@ class FakeStore:
 
     def compact(self, space=None, erase=False):
         self.jobs.append(SimpleNamespace(running=True, error="", advance=lambda: None, space=space))
+        self.jobs[-1].erase = erase
         return self.jobs[-1]
 
     def started_by(self, second):
@@ -82,6 +83,16 @@ def store(tmp_path):
 def test_a_store_is_compacted_when_it_has_shrunk_by_a_quarter(store, growth, started):
     store.object_bytes = growth * MIB
     assert store.started_by(0) == started
+
+
+def test_only_a_requested_compaction_and_its_retry_erase(store):
+    store.reclaimer.request()
+    assert store.started_by(0) == 1
+    store.jobs[0].running, store.jobs[0].error = False, "the disk is full"
+    assert [store.started_by(second) for second in (1, 100)] == [1, 2]
+    store.jobs[1].running, store.object_bytes = False, -30 * MIB
+    assert [store.started_by(second) for second in (101, 200)] == [2, 3]
+    assert [job.erase for job in store.jobs] == [True, True, False]
 
 
 def test_drained_hints_are_compacted_without_the_objects(store):

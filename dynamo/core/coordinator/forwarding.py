@@ -29,6 +29,7 @@ from dynamo.core.base.messages import (
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.cluster.ring import Ownership
+from dynamo.core.coordinator.epoch_check import REFUSALS_MAX
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operation, Operations, Rejected
 from dynamo.core.coordinator.routing import Routing
@@ -48,7 +49,7 @@ def needs_one_coordinator(request: m.Put) -> bool:
 def _is_about_the_replica(response: m.Failed) -> bool:
     """Whether a replica has done nothing, for a reason that need not apply to the next one."""
     is_full = response.code == m.DISK_FULL and not response.maybe_applied
-    return is_full or response.code in (NOT_READY, NOT_A_MEMBER)
+    return is_full or response.code in (NOT_READY, NOT_A_MEMBER, m.BAD_STAMP)
 
 
 class ForwardOperation(Operation):
@@ -335,8 +336,10 @@ class Forwarding:
             self.report_progress(op)
             return
         if isinstance(response, m.Failed) and response.code == m.BAD_STAMP:
-            op.on_stale_epoch(sender)  # this frame has brought a fresh stamp
-            return
+            op.refusals += 1
+            if op.refusals <= REFUSALS_MAX:
+                op.on_stale_epoch(sender)  # this frame has brought a fresh stamp
+                return
         op.record_response(sender)
         if isinstance(response, m.Failed) and _is_about_the_replica(response):
             if response.code == m.DISK_FULL:

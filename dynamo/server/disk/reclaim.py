@@ -84,7 +84,7 @@ class Reclaimer:
         self._sampled_object_bytes = self._sampled_net_bytes = 0
         self._job: Job | None = None
         self._requested = False
-        self._was_full = self._should_retry = False
+        self._was_full = self._should_retry = self._erases = False
         self._sample_ms = self._check_ms = self._began_ms = self._resume_ms = 0
         self._bytes_before = 0
         # The size on disk beyond the data after the previous compaction.
@@ -178,11 +178,13 @@ class Reclaimer:
         ]
 
     def _start(self, store: Compactable, space: int | None, now_ms: int) -> None:
-        erase, self._requested = self._requested, False
+        # The caller that waits for a request may see only the result of its retry.
+        self._erases = self._requested or (self._erases and self._should_retry)
+        self._requested = False
         self._began_ms, self._bytes_before = now_ms, store.disk_bytes()
         self._left_bytes = store.obsolete.total
         store.obsolete.begin_compaction(space)
-        self._job = store.compact(space, erase)
+        self._job = store.compact(space, self._erases)
 
     def _finish(self, store: Compactable, error: str, now_ms: int) -> None:
         self._job, self._error = None, error
