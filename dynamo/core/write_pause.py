@@ -41,7 +41,7 @@ _HANDLED = frozenset(
         # For the requests of clients.
         *(m.Replicate, m.ReplicateOk, m.ReplicateBatch, m.BatchOk, m.Fetch, m.Fetched, m.Refused),
         *(m.AskId, m.AskIdUnlessSame, m.IdIs, m.Forward, m.Forwarded, m.Chunk, m.ChunkOk),
-        *(m.RelayScan, m.RelayedScan, m.ListRange, m.RangeListed),
+        *(m.LookupBatch, m.SameRows, m.RelayScan, m.RelayedScan, m.ListRange, m.RangeListed),
         # Comparisons of rows.
         *(m.State, m.Roots, m.RootsAre, m.Parents, m.Keys, m.Backlog, m.AskDeleted),
         # Monitoring.

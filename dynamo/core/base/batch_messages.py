@@ -1,4 +1,4 @@
-"""REPLICATE_BATCH and BATCH_OK, which stand for several individual messages (see `batches`)."""
+"""The messages that stand for several individual ones (see `batches` and `id_lookup`)."""
 
 from __future__ import annotations
 
@@ -30,12 +30,29 @@ def plain_ack(req: int) -> m.ReplicateOk:
     return m.ReplicateOk(req=req, status=m.STORED, seen=0, obj=b"")
 
 
+def lookup_of(row: m.LookupRow, timeout_ms: int) -> m.AskIdUnlessSame:
+    """Return the message that a row of a batch of lookups stands for."""
+    req, key, ver, phase, put_id, check = row
+    return m.AskIdUnlessSame(
+        req=req, timeout_ms=timeout_ms, key=key, ver=ver, phase=phase, put_id=put_id, check=check
+    )
+
+
+def same_row(req: int) -> m.IdIs:
+    """Return the response of a synced replica that has nothing to add to a lookup."""
+    return m.IdIs(req=req, known=0, obj=b"")
+
+
 def expand(message: m.Message) -> list[m.Message]:
     """Return the individual messages that any message stands for."""
     if type(message) is m.ReplicateBatch:
         return [replicate_of(row, message.timeout_ms) for row in message.rows]
     if type(message) is m.BatchOk:
         return [plain_ack(req) for req in message.reqs]
+    if type(message) is m.LookupBatch:
+        return [lookup_of(row, message.timeout_ms) for row in message.rows]
+    if type(message) is m.SameRows:
+        return [same_row(req) for req in message.reqs]
     return [message]
 
 

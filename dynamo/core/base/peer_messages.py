@@ -95,6 +95,22 @@ class IdIs(Message, tag=37):
     counts: int = 1  # 1: the sender is a synced replica (R4)
 
 
+# The fields of an `AskIdUnlessSame` that differ in a batch: req, key, ver, phase, put_id and check.
+LookupRow = tuple[int, _FullKey, int, int, _PutId, bytes]
+
+
+class LookupBatch(Request, tag=100):
+    """Stands for one ASK_ID_UNLESS_SAME per row (see `batch_messages`). 0.10.0 skips it."""
+
+    rows: list[LookupRow]
+
+
+class SameRows(Message, tag=101):
+    """Stands for one ID_IS per request, from a synced replica with the same row and no such put."""
+
+    reqs: list[int]
+
+
 class WithRegister(Message):
     """The base class of messages that carry a partition's ownership record."""
 
@@ -168,7 +184,7 @@ class Pong(Message, tag=42):
     speed: tuple[int, int, int] = (0, 0, 0)  # see `speed`
     has_hints: bool = False  # for any node (see `put_ids`)
     median_ms: int = 0  # see `RingTime.median`
-    only_for_others: bool = False  # none of its hints is for the receiver
+    only_for_others: bool = False  # unused; 0.10.0 sends it
     relayed_ms: dict[str, int] = {}  # the clocks of `Ping.unreached`, as the sender knows them
 
 
@@ -535,6 +551,7 @@ ROW_MESSAGES: Kinds = frozenset(
         Fetch,
         AskId,
         AskIdUnlessSame,
+        LookupBatch,
         State,
         StateIs,
         Roots,
@@ -554,6 +571,7 @@ ROW_MESSAGES: Kinds = frozenset(
         BatchOk,
         Fetched,
         IdIs,
+        SameRows,
         RangeListed,
     )
 )

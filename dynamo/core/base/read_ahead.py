@@ -38,7 +38,9 @@ WAITING_MAX = 512  # loads, and callbacks; beyond that, pages are read without a
 
 Reference = Callable[[bytes, bytes], tuple[int, bytes]]  # a row -> the space and key of another
 Received = tuple[Any, m.Message, int]  # an entry of a step's inbox
-_FOREGROUND = frozenset((m.Get, m.Put, m.Fetch, m.Forward, m.AskId, m.ReplicateBatch))
+_FOREGROUND = frozenset(
+    (m.Get, m.Put, m.Fetch, m.Forward, m.AskId, m.AskIdUnlessSame, m.LookupBatch, m.ReplicateBatch)
+)
 
 
 class NotLoaded(Exception):

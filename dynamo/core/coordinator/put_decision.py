@@ -63,7 +63,6 @@ class Defer(Enum):
 
     CONFLICT = "send the row to the client"
     NEED_ROW = "fetch the rows of the other replicas, and decide again"
-    NEED_ROW_IF_BEHIND = "likewise, if this replica may lack an acknowledged write"
 
 
 type Decision = Store | Defer | Rejected
@@ -78,7 +77,7 @@ def decide(row: Row, intent: Intent, context: dvv.Context, bucket: Properties) -
         return Defer.NEED_ROW
     if not intent.is_crdt and dvv.has_crdt(clock):
         if row.can_fetch:  # it may have been deleted, and a tombstone needs its tags (T7, T8)
-            return Defer.NEED_ROW_IF_BEHIND
+            return Defer.NEED_ROW
         visible = row.visible(bucket)
         if visible and all(x[dvv.FLAGS] & dvv.CRDT for x in visible) and not intent.is_delete:
             kind = crdt.NAMES[crdt.kind_of(visible[0][dvv.PAYLOAD])]

@@ -180,7 +180,37 @@ class Serving:
             obj = b"" if is_same else obj
         response = m.IdIs(req=message.req, known=int(known), obj=obj, status=status, counts=counts)
         self._budget.charge_response(sender, len(obj), self._turn.step)
-        self._replies.outbox.append((sender, response))
+        depends_on_commit = obj or known or status & m.ACCEPTS_FAILBACK
+        replies = self._replies
+        (replies.outbox if depends_on_commit else replies.ahead).append((sender, response))
+
+    def compare(self, sender: str, batch: m.LookupBatch) -> list[m.LookupRow]:
+        """Respond to the lookups to which this replica has nothing to add, and return the others.
+
+        The sender's row lacks the put, so an equal row does too.
+        """
+        replica, table = self._replica, self._table
+        storage_keys = [ring.storage_key(row[1], table.partitions) for row in batch.rows]
+        records = [] if replica.has_damage else replica.records(storage_keys)
+        reqs, others = [], []
+        for row, storage_key, record in zip(batch.rows, storage_keys, records, strict=False):
+            req, _, ver, phase, put_id, check = row
+            partition = partition_of_storage_key(storage_key)
+            ownership = table.ownerships[partition]
+            if (
+                record[:CHECKSUM_BYTES] == check
+                and ownership.ver == ver  # F1
+                and ownership.phase == phase
+                and self._me in ownership.current
+                and put_id not in replica.superseded_ids
+                and replica.counts_toward_r(partition, storage_key, record)
+            ):
+                reqs.append(req)
+            else:
+                others.append(row)
+        if reqs:
+            self._replies.ahead.append((sender, m.SameRows(reqs=reqs)))
+        return others + batch.rows[len(records) :]
 
     def direct_read(self, request: m.Get, client: bytes = b"") -> m.GetOk | None:
         """Return the local replica's response to a direct read, or None if it cannot count.

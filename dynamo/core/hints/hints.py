@@ -371,10 +371,6 @@ class Hints:
             partition in index.partitions for index in self.pending.values()
         )
 
-    def has_pending_for(self, hint_target: str) -> bool:
-        """Return whether any hints may be pending for a node."""
-        return hint_target in self.pending or bool(self.uncounted)
-
     def track_removals(self) -> None:
         """Make `had_hint` cover the hints that are removed from now on."""
         self._removals = self._removals or HintRemovals()

@@ -50,11 +50,12 @@ READS_PER_MESSAGE = 8  # at a time, so that a page of a repair leaves threads fo
 FAILING_READ_US = 25_000
 
 KEYED: m.Kinds = frozenset((m.Put, m.Get, m.Replicate, m.Fetch, m.AskId, m.AskIdUnlessSame))
+BATCHES: m.Kinds = frozenset((m.ReplicateBatch, m.LookupBatch))
 UNORDERED: m.Kinds = frozenset(
     (
         *(m.Ping, m.Pong, m.PingFor, m.PongFor, m.Claim, m.Ring, m.Status, m.Change),
         *(m.ReplicateOk, m.Fetched, m.IdIs, m.Forwarded, m.ListRange, m.RangeListed),
-        *(m.BatchOk, m.Chunk, m.ChunkOk, m.Busy),
+        *(m.BatchOk, m.SameRows, m.Chunk, m.ChunkOk, m.Busy),
         *(m.RelayScan, m.RelayedScan, m.Refused, m.Goal, m.Register),
     )
 )
@@ -142,7 +143,7 @@ class Prefetcher:
         is_serving = self._node.cluster.closed is None
         if not self.is_active or not is_serving or type(incoming[1]) in UNORDERED:
             return False
-        if type(incoming[1]) is m.ReplicateBatch:
+        if type(incoming[1]) in BATCHES:
             return False  # the node offers its rows one by one
         held = self._describe(incoming, self._node.turn.now_ms)
         self._read_rows(held)
@@ -262,10 +263,10 @@ class Prefetcher:
 
 
 def _without_batches(inbox: list[Incoming]) -> Iterator[Incoming]:
-    """Replace each REPLICATE_BATCH by its messages, which wait for their own rows."""
+    """Replace each batch by its messages, which wait for their own rows."""
     for incoming in inbox:
         sender, message, sent_at_ms = incoming
-        if type(message) is m.ReplicateBatch:
+        if type(message) in BATCHES:
             yield from [(sender, each, sent_at_ms) for each in expand(message)]
         else:
             yield incoming

@@ -44,6 +44,7 @@ _PAYLOAD_SIZE: dict[type[Message], Callable[[Any], int]] = {
     m.StatusIs: lambda message: len(message.body),
     m.Fetched: lambda message: len(message.obj),
     m.ReplicateBatch: lambda message: sum([len(x[1]) + len(x[-1]) for x in message.rows]),
+    m.LookupBatch: lambda message: sum([len(x[1]) + 40 for x in message.rows]),
     m.Chunk: lambda message: BATCH_BYTES,  # alone, so that each is acknowledged on its arrival
     m.Forward: lambda message: memoryview(message.request).nbytes,
     m.Forwarded: lambda message: memoryview(message.answer).nbytes,

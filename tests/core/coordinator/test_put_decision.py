@@ -95,8 +95,8 @@ TABLE = [
     # CRDTs
     ("crdt", "", REPLACE, SEEN, m.WRONG_TYPE),
     ("crdt", "is_unchanged", PLAIN, NONE, m.WRONG_TYPE),
-    ("crdt", "can_fetch", REPLACE, SEEN, Defer.NEED_ROW_IF_BEHIND),
-    ("crdt", "can_fetch", DELETE, SEEN, Defer.NEED_ROW_IF_BEHIND),
+    ("crdt", "can_fetch", REPLACE, SEEN, Defer.NEED_ROW),
+    ("crdt", "can_fetch", DELETE, SEEN, Defer.NEED_ROW),
     ("crdt", "", DELETE, SEEN, Store(SEEN)),
     ("crdt", "can_fetch", replace(REPLACE, is_crdt=True), SEEN, Store(SEEN)),
     ("crdt", "has_put", REPLACE, NONE, Store(NONE)),
