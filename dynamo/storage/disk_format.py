@@ -20,10 +20,9 @@ from dynamo.storage.contract import StoreMismatch
 Changes = Mapping[bytes, bytes | None]  # on-disk key -> value, or None to delete the row
 KeyRange = tuple[bytes, bytes]  # on-disk keys, start <= key < end
 
-# The directory format, which a store gets when it is opened. Formats 1 and 2 are subsets of it.
-# A higher one is due only once a store holds something that the previous release would misread,
-# because it prevents a downgrade.
-FORMAT = 3
+# A store gets BASE_FORMAT when it is opened. Formats 1 and 2 are subsets of it. It gets FORMAT only
+# once it holds something that the previous release would misread, since that prevents a downgrade.
+BASE_FORMAT, FORMAT = 3, 4
 
 PREFIX = tuple(bytes([space]) for space in spaces.ALL)
 _PREFIX_END = tuple(bytes([space + 1]) for space in spaces.ALL)
@@ -36,9 +35,14 @@ def upper_bound(space: int, end: bytes | None) -> bytes:
     return _PREFIX_END[space] if end is None else PREFIX[space] + end
 
 
-def identity_row(cluster: str, node: str) -> bytes:
+def identity_row(cluster: str, node: str, format_number: int) -> bytes:
     """Encode a directory's format and owner."""
-    return json.dumps({"format": FORMAT, "cluster": cluster, "node": node}).encode()
+    return json.dumps({"format": format_number, "cluster": cluster, "node": node}).encode()
+
+
+def current_format(row: bytes | None) -> int:
+    """Return the format of a store with this identity row. If that is lost, assume the latest."""
+    return FORMAT if row is None else max(BASE_FORMAT, int(json.loads(row)["format"]))
 
 
 def check_identity(path: Path, row: bytes, cluster: str, node: str) -> None:

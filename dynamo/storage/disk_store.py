@@ -40,12 +40,15 @@ from dynamo.storage.contract import (
     pages,
 )
 from dynamo.storage.disk_format import (
+    BASE_FORMAT,
+    FORMAT,
     IDENTITY_KEY,
     PREFIX,
     RUN_KEY,
     Changes,
     KeyRange,
     check_identity,
+    current_format,
     identity_row,
 )
 from dynamo.storage.disk_waits import WAIT_S_MIN
@@ -281,7 +284,9 @@ class DiskStore(ABC):
         self.fresh, self.unclean, self.may_have_lost_unsynced = run.fresh, run.unclean, run.outrun
         self.undeleted = run.undeleted
         rows = {RUN_KEY: run.row(clean=False, pending=run.flags_pending)}
-        if self.get(spaces.META, IDENTITY_KEY[1:]) != (identity := identity_row(*self._owner)):
+        stored = self.get(spaces.META, IDENTITY_KEY[1:])
+        identity = identity_row(*self._owner, BASE_FORMAT if created else current_format(stored))
+        if stored != identity:
             rows[IDENTITY_KEY] = identity
         self._persist("a write", lambda: self._apply((), rows, sync=True))
         run.begin()
@@ -549,6 +554,9 @@ class DiskStore(ABC):
 
     def has_write_backlog(self) -> bool:
         return False
+
+    def raise_format(self) -> None:
+        self.put(spaces.META, IDENTITY_KEY[1:], identity_row(*self._owner, FORMAT))
 
     def has_free_space(self) -> bool:
         return self._reserve.has_space(self._has_room)

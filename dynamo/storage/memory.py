@@ -230,6 +230,9 @@ class MemoryStore:
     def has_write_backlog(self) -> bool:
         return False
 
+    def raise_format(self) -> None:
+        """Do nothing, because no other process reads this store."""
+
     def has_free_space(self) -> bool:
         return not (self.disk_full or self.disk_exhausted)
 

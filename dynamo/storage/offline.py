@@ -16,7 +16,15 @@ from dynamo.core.base import spaces
 from dynamo.osutil.file_owners import make_files_private
 from dynamo.osutil.fsync import sync
 from dynamo.storage.contract import Row, StoreError
-from dynamo.storage.disk_format import FORMAT, IDENTITY_KEY, PREFIX, RUN_KEY, Changes, identity_row
+from dynamo.storage.disk_format import (
+    FORMAT,
+    IDENTITY_KEY,
+    PREFIX,
+    RUN_KEY,
+    Changes,
+    current_format,
+    identity_row,
+)
 from dynamo.storage.engines import SQLITE, choose_engine, engine_of, record_engine
 from dynamo.storage.losses import Gap, Losses
 from dynamo.storage.salvage import SalvageReader
@@ -82,7 +90,8 @@ def reassign(
     the node's later writes.
     """
     changes = {PREFIX[space] + key: value for space in rows for key, value in rows[space].items()}
-    changes[IDENTITY_KEY] = identity_row(cluster, node)
+    stored = _read_spaces(path, (spaces.META,))[spaces.META].get(IDENTITY_KEY[1:])
+    changes[IDENTITY_KEY] = identity_row(cluster, node, current_format(stored))
     changes[RUN_KEY] = json.dumps({"clean": False, "unclean": True}).encode()
     try:
         with _engine(path).open_writer(path) as write:

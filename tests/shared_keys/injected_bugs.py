@@ -20,7 +20,7 @@ from tests.shared_keys.both_sides import union
 
 
 def write_back_is_newer_than_its_siblings(patch):
-    patch.setattr(write_back, "as_expiry_change", lambda params, read: params)
+    patch.setattr(write_back, "as_rewrite", lambda params, read: params)
 
 
 def last_merge_of_modify_is_newer_than_its_siblings(patch):

@@ -84,7 +84,7 @@ class Expiry(NamedTuple):
         """
         values = response.values
         if not (ttl_ms := left_ms(values)):
-            return cls(m.NO_TTL if values else 0)
+            return cls(m.NO_TTL | m.KEEP_NO_TTL if values else 0)
         if response.expiry_origin is None:
             message = f"the value came from a node that runs a release before {OLDEST_SUPPORTED}"
             raise ConfigurationError(message, hint=UPGRADE_HINT)

@@ -34,8 +34,8 @@ from dynamo.core.base.messages import BRIEF, Get, GetOk, Put, PutOk
 from dynamo.core.cluster.ring import partition_of
 
 # The flags that do not affect how a request is routed or timed. Any other takes the general path.
-_PUT_FLAGS: Final = m.SLOPPY | m.DURABLE | m.DELETE | m.IF_SAME | m.PLAIN | m.RESERVE
-_OTHER_PUT_FLAGS: Final = ~(_PUT_FLAGS | m.KEEP_TTL | m.NO_TTL | m.ALLOW_LOST)
+_PUT_FLAGS: Final = m.SLOPPY | m.DURABLE | m.DELETE | m.IF_SAME | m.PLAIN | m.RESERVE | m.TOUCH
+_OTHER_PUT_FLAGS: Final = ~(_PUT_FLAGS | m.KEEP_TTL | m.NO_TTL | m.KEEP_NO_TTL | m.ALLOW_LOST)
 _OTHER_GET_FLAGS: Final = ~(m.SLOPPY | m.ALLOW_LOST)
 
 

@@ -149,6 +149,10 @@ class Store(Protocol):
         """Return False if free disk space is below the reserve, so writes should be rejected."""
         ...
 
+    def raise_format(self) -> None:
+        """With the next commit, make releases that lack the latest format refuse this store."""
+        ...
+
     def reserve_left(self) -> float:
         """Return the share of the reserve that is still free, from 0 to 1."""
         ...

@@ -19,7 +19,7 @@ from dynamo.core.values.crdt import CRDT_TAG
 
 BATCHED_FLAGS = (
     m.SLOPPY | m.PLAIN | m.RESERVE | m.IF_SAME | m.NO_TTL | m.ALWAYS_AVAILABLE | m.ALLOW_LOST
-)
+) | m.KEEP_NO_TTL
 # The fields that may differ within a batch, and those that may have any value if they do not.
 OWN_FIELDS = (
     "req",

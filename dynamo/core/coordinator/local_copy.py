@@ -12,6 +12,7 @@ from dynamo.core.rows.replica import Replica, StoredPut
 from dynamo.core.values import dvv
 from dynamo.core.values.intents import Action
 from dynamo.core.values.records import encode_record
+from dynamo.core.values.touches import touch
 
 
 class LocalRecord(NamedTuple):
@@ -75,6 +76,20 @@ class LocalCopy:
             separate_actor=op.intent.action is not Action.ADD_SIBLING,
             replaces=op.request.replaces,
         )
+
+    def store_touch(
+        self, op: PutOperation, clock: dvv.Clock, visible: list[dvv.Value]
+    ) -> StoredPut:
+        """Change the expiry of these values. A touch has no dot, so its id counts as superseded."""
+        obj = dvv.encode(touch(clock, visible, op.value) if visible else clock)
+        ids = [op.value[dvv.PUT_ID]]
+        if op.is_owner:
+            obj = self._replica.merge(op.partition, op.storage_key, obj, ids)
+        else:
+            self._replica.ids.remember_all(ids, op.partition, op.storage_key)
+            for name in op.owners:
+                self.hints.add(op.storage_key, name, obj, True, self._turn.wall_ms, ids)
+        return dvv.decode(obj), obj, b"", 0, ids
 
     def store_row(self, op: PutOperation, record: bytes, clock: dvv.Clock) -> StoredPut:
         """Like `store_put`, but never as a hint."""

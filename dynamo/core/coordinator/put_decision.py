@@ -27,10 +27,11 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.items import NEWEST, Properties
 from dynamo.core.coordinator.requests import Rejected
 from dynamo.core.values import crdt, dvv
-from dynamo.core.values.crdt_siblings import tombstone_payload
 from dynamo.core.values.expiry import with_expiry
 from dynamo.core.values.intents import Action, Intent
+from dynamo.core.values.resent_updates import tombstone_payload
 from dynamo.core.values.rewrites import as_rewrite, may_add_sibling, revives_expired_value
+from dynamo.core.values.touches import has_unseen_touch, is_extension
 from dynamo.core.values.visible import visible_values
 
 
@@ -73,7 +74,7 @@ def decide(row: Row, intent: Intent, context: dvv.Context, bucket: Properties) -
     clock, action = row.clock, intent.action
     if action is Action.UPDATE or (clock and row.has_put):
         return _store(row, intent, context)
-    if action is Action.IF_EXISTS and row.can_fetch and dvv.lacks_versions(clock, context):
+    if action.needs_value and row.can_fetch and dvv.lacks_versions(clock, context):
         return Defer.NEED_ROW
     if not intent.is_crdt and dvv.has_crdt(clock):
         if row.can_fetch:  # it may have been deleted, and a tombstone needs its tags (T7, T8)
@@ -83,7 +84,7 @@ def decide(row: Row, intent: Intent, context: dvv.Context, bucket: Properties) -
             kind = crdt.NAMES[crdt.kind_of(visible[0][dvv.PAYLOAD])]
             text = f"the key holds a {kind}, which a plain value cannot replace: delete it first"
             return Rejected(m.WRONG_TYPE, text)
-    if action is Action.IF_EXISTS and not (row.visible(bucket) and dvv.is_covered(clock, context)):
+    if action.needs_value and not _has_read_value(row, action, context, bucket):
         if row.may_be_elsewhere:
             return Rejected(m.TIMED_OUT, "the value was not current when the write was resent")
         return Defer.CONFLICT
@@ -108,6 +109,13 @@ def decide(row: Row, intent: Intent, context: dvv.Context, bucket: Properties) -
     return _store(row, intent, context)
 
 
+def _has_read_value(row: Row, action: Action, context: dvv.Context, bucket: Properties) -> bool:
+    """Whether the row has a live value, and only what the client has read. A touch needs it all."""
+    if action is Action.TOUCH and dvv.lacks_versions(row.clock, context):
+        return False
+    return bool(row.visible(bucket)) and dvv.is_covered(row.clock, context)
+
+
 def _meets_condition(row: Row, intent: Intent, context: dvv.Context, bucket: Properties) -> bool:
     clock, allows_siblings = row.clock, bucket.conflicts != NEWEST
     if (
@@ -117,6 +125,8 @@ def _meets_condition(row: Row, intent: Intent, context: dvv.Context, bucket: Pro
     ):
         return True
     if intent.read_ms and revives_expired_value(intent, clock, context, row.visible(bucket)):
+        return False
+    if intent.action.is_conditional and not intent.is_delete and has_unseen_touch(clock, context):
         return False
     return dvv.is_covered(clock, context)
 
@@ -135,7 +145,10 @@ def value_to_store(
     """Complete a value, whose TTL begins at `start_ms`, from the versions that it replaces."""
     clock, flags, seen = row.clock, intent.expiry_flags, store.unread or store.context
     inherits = flags & (m.KEEP_TTL | m.UPDATE)
-    if value[dvv.EXPIRES_MS] or inherits:
+    if flags & (m.KEEP_TTL | m.KEEP_NO_TTL) and (touched := _touched_since(row, seen, bucket)):
+        value = (*value[: dvv.EXPIRES_MS], 0, value[dvv.PAYLOAD])
+        value = with_expiry(value, m.KEEP_TTL, [], {}, touched, bucket.ttl_ms, start_ms)
+    elif value[dvv.EXPIRES_MS] or inherits:
         visible, is_fixed = row.visible(bucket) if inherits else [], intent.has_fixed_expiry
         value = with_expiry(value, flags, clock, seen, visible, bucket.ttl_ms, start_ms, is_fixed)
     if store.unread is not None:
@@ -145,3 +158,12 @@ def value_to_store(
     if intent.read_ms > 0 and intent.action is not Action.UPDATE:
         return as_rewrite(value, clock, intent.read_ms)
     return value
+
+
+def _touched_since(row: Row, context: dvv.Context, bucket: Properties) -> list[dvv.Value]:
+    """Return the values that a client has read, if their expiry may have changed since."""
+    if not has_unseen_touch(row.clock, context) or dvv.lacks_versions(row.clock, context):
+        return []
+    visible = row.visible(bucket)
+    read = [x for x in dvv.covered_values(row.clock, context) if not is_extension(x)]
+    return [x for x in read if x in visible or x[dvv.FLAGS] & dvv.TOUCHED]

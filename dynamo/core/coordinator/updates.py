@@ -19,7 +19,7 @@ a second register assignment could undo a later one. Therefore:
 Adding or removing set elements and flags is idempotent. An update with only such operations is
 retried on other nodes like any put, after a lookup of its id (`repeatable`). An isolated node may
 have applied the first attempt too. Both have the same tag, so a remove or delete of the retry also
-removes the first attempt (see `causal_context` and `crdt_siblings`).
+removes the first attempt (see `causal_context` and `resent_updates`).
 
 An expired state is not merged, and its contents do not count as removed: a replica that this node
 cannot reach may have renewed them. The state stays in the row until it is released, because such a
@@ -29,7 +29,7 @@ Invariants
   T4  A non-idempotent update is applied exactly once, or at most once if its client was told that
       the outcome is unknown.
   T6  An update removes only what its operations name, and what a delete in its row has removed.
-  T7  A remove or delete that has read the retry of an update also removes its first attempt.
+  T7  A remove, delete or touch that has read the retry of an update also covers its first attempt.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ from dynamo.core.coordinator.requests import Rejected
 from dynamo.core.values import crdt, dvv, packed
 from dynamo.core.values.causal_context import CausalContext, tag_of_put
 from dynamo.core.values.crdt import NAMES, OutOfBounds, TypeMismatch, UnseenAdd
-from dynamo.core.values.crdt_siblings import deleted_state, is_state
+from dynamo.core.values.crdt_siblings import is_state
+from dynamo.core.values.resent_updates import context_in
 
 _unpack = msgspec.msgpack.Decoder().decode
 # Any update may add its actor to the version vector, a gap before it, the start of a lifetime, and
@@ -92,7 +93,7 @@ class CrdtUpdate:
         self._first_dot: dvv.Context = {}
         self._context = context  # what the client has seen; used only by removes
         self._visible_values = visible_values
-        self._inputs: dict[bytes, int] = {}  # payload -> timestamp
+        self._inputs: dict[bytes, int] = {}  # payload -> when it was written
         self._base = packed.empty(self.kind)
         self._follows_expiry = False  # the row has a state that expires, or has replaced one
         self.is_retry = False  # another node may have applied an earlier attempt
@@ -104,13 +105,13 @@ class CrdtUpdate:
         It is called again if a rollback requires a new dot. The row then contains the first result
         under a reused dot, so that result is ignored and its inputs are kept.
         """
-        for _, flags, stamp_ms, _, payload in self._visible_values(clock):
-            if not flags & dvv.CRDT:
+        for value in self._visible_values(clock):
+            if not value[dvv.FLAGS] & dvv.CRDT:
                 raise Rejected(
                     WRONG_TYPE, f"the key holds a plain value, and not a {NAMES[self.kind]}"
                 )
-            if payload != self._first_result:
-                self._inputs[payload] = stamp_ms
+            if value[dvv.PAYLOAD] != self._first_result:
+                self._inputs[value[dvv.PAYLOAD]] = dvv.written_ms(value)
         try:
             self._base = self._merged_inputs(clock)
         except Malformed as error:
@@ -134,8 +135,10 @@ class CrdtUpdate:
         for value in dvv.values_of(clock):
             if value[dvv.FLAGS] & dvv.CRDT and value[dvv.EXPIRES_MS]:
                 self._follows_expiry = True
-            elif deleted := deleted_state(value):
-                context.resent |= CausalContext(deleted.known, deleted.removed).resent
+            elif value[dvv.FLAGS] & dvv.TOMBSTONE and value[dvv.PAYLOAD]:
+                deleted = context_in(value)
+                deleted.since_ms = 0  # a new lifetime begins
+                context.join(deleted)
         # Unless a state has expired, whatever else the row knows was deleted.
         gone = self._first_dot if self._follows_expiry else dvv.context_of(clock)
         context.join(CausalContext(gone))

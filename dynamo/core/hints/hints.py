@@ -252,6 +252,7 @@ class Hints:
         if before is None or before.obj != row.obj:
             old = before.obj if before else b""
             self._replica.expiry_index.update_hint(storage_key, old, row.obj)
+            self._replica.check_format(dvv.decode(row.obj))
         self._count_created(storage_key, before.hint_targets if before else [], row.hint_targets)
 
     def _delete(self, storage_key: bytes, before: HintRow | None) -> None:

@@ -11,7 +11,7 @@ Each entry is written in the same transaction as its row:
     SIBLING         a row that outlives one of its values      the first expiry
 
 The purge reads the first two kinds, and `release` the last three. A stale entry of the last two is
-removed when it is due.
+removed when it is due. In a last-write-wins bucket, only the last write decides the first two.
 
 An entry's key follows from its row, so a write replaces the entry without looking it up. `boot` and
 `changed_ms` give the row's last change on that run's monotonic clock. An earlier boot means that
@@ -33,10 +33,13 @@ from struct import Struct
 from typing import Any, NamedTuple
 
 from dynamo.core.base.spaces import DUE, HINTS, OBJECTS
-from dynamo.core.base.storage_keys import partition_of_storage_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.base.store import Store
 from dynamo.core.base.turn import NEVER_MS
+from dynamo.core.cluster.buckets import is_last_write_wins
+from dynamo.core.cluster.items import Properties
 from dynamo.core.values import dvv
+from dynamo.core.values.last_write_wins import without_losers
 from dynamo.core.values.records import CHECKSUM_BYTES, digest, intact
 
 DELETED, EXPIRING, EXPIRING_HINT, SIBLING = range(4)
@@ -166,6 +169,7 @@ class ExpiryIndex:
         self._search_at: bytes | None = None if self.is_empty else b""
         self._uncounted: list[Queue] = []  # the rest of the current counting pass
         self.is_loaded = self.is_empty  # whether a counting pass has ended since startup
+        self.last_write_wins: dict[str, Properties] = {}  # the buckets that are indexed as such
         self.added = 0  # entries since startup
         # Partition -> where `expiry_rebuild` continues to add missing entries, or to drop others.
         self.rows_to_check: dict[int, bytes] = {}
@@ -179,6 +183,20 @@ class ExpiryIndex:
     def begin(self, now_ms: int) -> None:
         """Record the start time of this run."""
         self._began_ms = now_ms
+
+    def deciding(self, storage_key: bytes, clock: dvv.Clock) -> dvv.Clock:
+        """Return the values of a row that decide when it can be purged."""
+        buckets = self.last_write_wins
+        if not buckets or len(dvv.values_of(clock)) < 2:
+            return clock
+        is_in_bucket = is_last_write_wins(buckets, full_key_of(storage_key))
+        return without_losers(clock) if is_in_bucket else clock
+
+    def _key(self, storage_key: bytes, clock: dvv.Clock, superseded: Any) -> bytes:
+        return _row_key(storage_key, self.deciding(storage_key, clock), superseded)
+
+    def _possible_key(self, storage_key: bytes, clock: dvv.Clock) -> bytes:
+        return _possible_row_key(storage_key, self.deciding(storage_key, clock))
 
     # --- updates on each change of a row or hint
 
@@ -194,9 +212,9 @@ class ExpiryIndex:
                 self._add(_entry_key(storage_key, EXPIRING, new_ms), now_ms)
             return
         may_have_entries = bool(old) and not self.is_empty
-        if may_have_entries and (key := _possible_row_key(storage_key, old)):
+        if may_have_entries and (key := self._possible_key(storage_key, old)):
             self.remove(key)
-        if key := _row_key(storage_key, new, superseded):
+        if key := self._key(storage_key, new, superseded):
             self._add(key, now_ms)
         if may_have_entries and (key := _sibling_key(storage_key, old)):
             self.remove(key)
@@ -208,7 +226,7 @@ class ExpiryIndex:
         if not intact(storage_key, record):
             return []
         clock = dvv.decode(record[CHECKSUM_BYTES:])
-        keys = _possible_row_key(storage_key, clock), _sibling_key(storage_key, clock)
+        keys = self._possible_key(storage_key, clock), _sibling_key(storage_key, clock)
         queues = self.queues
         return [x for x in keys if (queue := queues.get(x[:_PREFIX_BYTES])) and x < queue.counted]
 
@@ -282,7 +300,7 @@ class ExpiryIndex:
         self, storage_key: bytes, clock: dvv.Clock, superseded: Any, now_ms: int
     ) -> bool:
         """Write the entries that a row lacks, and return whether there were any."""
-        keys = _row_key(storage_key, clock, superseded), _sibling_key(storage_key, clock)
+        keys = self._key(storage_key, clock, superseded), _sibling_key(storage_key, clock)
         if keys[0] and self._verified_count < VERIFIED_MAX and not self.is_verified(keys[0]):
             partition = partition_of_storage_key(storage_key)
             self._verified.setdefault(partition, set()).add(digest(keys[0]))
@@ -298,7 +316,7 @@ class ExpiryIndex:
 
     def remove_if_stale(self, entry: ExpiryEntry, clock: dvv.Clock, superseded: Any) -> bool:
         """Remove an entry unless it is that of the row `clock`, and return whether it did."""
-        is_stale = entry.key != _row_key(entry.storage_key, clock, superseded)
+        is_stale = entry.key != self._key(entry.storage_key, clock, superseded)
         if is_stale:
             self.remove(entry.key)
         return is_stale
@@ -363,7 +381,7 @@ class ExpiryIndex:
 
     def entry(self, storage_key: bytes, clock: dvv.Clock) -> ExpiryEntry | None:
         """The entry of the row `clock`, or None."""
-        key = _possible_row_key(storage_key, clock)
+        key = self._possible_key(storage_key, clock)
         stored = self._store.get(DUE, key) if key else None
         return None if stored is None else self._read(key, stored)
 
@@ -392,8 +410,8 @@ class ExpiryIndex:
         for storage_key, record in self._store.scan(OBJECTS):
             assert intact(storage_key, record), "Y7: a corrupt row has no known entry"
             clock = dvv.decode(record[CHECKSUM_BYTES:])
-            required += [_row_key(storage_key, clock, ()), _sibling_key(storage_key, clock)]
-            allowed.add(_possible_row_key(storage_key, clock))
+            required += [self._key(storage_key, clock, ()), _sibling_key(storage_key, clock)]
+            allowed.add(self._possible_key(storage_key, clock))
         for key in filter(None, required):
             if partition_of_storage_key(key) not in self.rows_to_check:
                 assert self._store.get(DUE, key) is not None, "Y7: a row lacks its entry"

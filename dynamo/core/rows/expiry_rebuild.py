@@ -2,7 +2,7 @@
 
 The index is known to be complete only if the previous run maintained it, and the store has not been
 restored, repaired or converted since. Each run therefore records its boot number, and the
-partitions that are still incomplete.
+partitions that are still incomplete. All become incomplete if a bucket changes its conflict mode.
 
 An incomplete partition is checked in two passes. The first adds the entries that rows lack. The
 second removes the entries that lack a row, and reads only the rows of entries that the first has
@@ -18,6 +18,8 @@ from dynamo.core.base.spaces import DUE, META, OBJECTS
 from dynamo.core.base.store import Row
 from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.cluster import ring
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES, Properties
 from dynamo.core.rows import old_formats
 from dynamo.core.rows.expiry_index import SEEK_COST_ROWS, row_entry_range, row_of_entry
 from dynamo.core.rows.replica import Replica
@@ -25,6 +27,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
 STATE = b"expiry index"  # in META: the boot u64, and a bit for each incomplete partition
+LAST_WRITE_WINS = b"expiry index buckets"  # in META: `ExpiryIndex.last_write_wins`, as names
 
 # The size of a slice, and the pause after it. The pause is longer while there are client requests.
 SLICE_ROWS, SLICE_BYTES = 256, 1 << 20
@@ -48,6 +51,9 @@ class ExpiryRebuilder:
         self._index = self._replica.expiry_index
         self._slice_ms = self._count_ms = 0  # when each is next due
         self._size = 0  # the bytes read in this slice
+        self._cluster = context.component(ClusterState)
+        self._properties: dict[str, Properties] | None = None  # when they were last compared
+        self._use_buckets((self._store.get(META, LAST_WRITE_WINS) or b"").decode().split())
         self._index.lose(self._incomplete_partitions())
         self._save()
 
@@ -60,6 +66,20 @@ class ExpiryRebuilder:
             return [partition for partition in partitions if mask >> partition & 1]
         has_rows = any(store.keys(x, b"", b"\xff" * 3, 1) for x in (OBJECTS, DUE))
         return list(partitions) if has_rows or old_formats.has_expiry_index(store) else []
+
+    def _use_buckets(self, names: list[str]) -> None:
+        self._index.last_write_wins = dict.fromkeys(names, NO_PROPERTIES._replace(conflicts=NEWEST))
+
+    def _follow_buckets(self) -> None:
+        """Index the rows again if a bucket has changed to or from last write wins."""
+        self._properties = dict(self._cluster.properties)
+        names = sorted(name for name, x in self._properties.items() if x.conflicts == NEWEST)
+        if names != [*self._index.last_write_wins]:
+            self._use_buckets(names)
+            self._store.put(META, LAST_WRITE_WINS, " ".join(names).encode())
+            if not self._replica.empty:
+                self._index.lose(range(self._config.partitions))
+                self._save()
 
     def _state(self) -> tuple[int, int]:
         return self._replica.identity.boot, len(self._index.incomplete)
@@ -78,6 +98,8 @@ class ExpiryRebuilder:
 
     def run(self, now_ms: int) -> None:
         """Check the next slice and count the entries that have become due, if it is time."""
+        if self._properties != self._cluster.properties:
+            self._follow_buckets()
         index = self._index
         pause_ms = BUSY_SLICE_MS if self._throttle.is_busy(now_ms) else SLICE_MS
         if (index.rows_to_check or index.entries_to_check) and now_ms >= self._slice_ms:

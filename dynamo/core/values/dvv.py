@@ -14,11 +14,14 @@ A *clock* (the object of one key) is a list of entries sorted by actor:
 A value is `(put_id, flags, stamp_ms, expires_ms, payload)`: the client's id for the put, bit flags
 such as TOMBSTONE, the coordinator's wall clock, the expiry time (0 for none) and the client's
 bytes. A backdated tombstone has the time of the delete in `expires_ms` (see `last_write_wins`).
-A value that has expired may be *released*: it becomes a tombstone without a payload, and keeps its
-dot and all other fields. A merge prefers that form (see `release`). A CRDT state may be *renewed*
-by a sibling, and a merge prefers its later expiry (see `crdt_siblings`). A put that only changes
-the expiry or merges siblings has, in the high bits of its flags, the time at which its payload was
-written (see `rewrites`).
+A value can take a later *form* under the same dot, which a merge prefers:
+
+    released   it has expired, and is now a tombstone with the same id and times (see `release`)
+    renewed    a CRDT state has the later expiry of a sibling (see `crdt_siblings`)
+    touched    a client has changed its expiry (see `touches`)
+
+A touched value, and a put that only merges siblings, has in the high bits of its flags the time at
+which its payload was written (see `rewrites`).
 
 An actor is 12 bytes: 6 identify a partition in one store incarnation, and 6 are random per key (see
 `identity`).
@@ -38,7 +41,7 @@ Sources: Preguiça et al. 2012; Almeida et al., DAIS 2014 (sync, discard, update
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import pairwise
 from typing import Annotated, Any, Final, Protocol
 
@@ -82,7 +85,11 @@ PLAIN = 8  # not based on a read of the key
 DEFAULT_TTL = 16  # the expiry is from the bucket's default TTL
 KNOWN_TTL = 32  # DEFAULT_TTL, set or not, was not inferred from the expiry
 RELEASED = 64  # a tombstone that was an expired value
+TOUCHED = 128  # its expiry was changed in place, at the time of its timestamp
+SEQUENCE_SHIFT = 8  # the flags from this bit on order the touches of one millisecond
 WRITTEN_SHIFT = 16  # the flags from this bit on hold `written_ms`, or 0
+SEQUENCE_BITS = WRITTEN_SHIFT - SEQUENCE_SHIFT
+SEQUENCE_MAX = (1 << SEQUENCE_BITS) - 1
 ACTOR_BYTES = 12
 COUNTER_MAX = 1 << 62
 
@@ -153,16 +160,37 @@ def _sync(newer: Entry, older: Entry) -> Entry:
     keep = ahead + len(older[VALUES])
     for at in range(ahead, min(keep, len(values))):  # the dots whose values both hold
         other = older[VALUES][at - ahead]
-        if other[FLAGS] & (RELEASED | CRDT) and _is_later_form(other, values[at]):
+        if other[FLAGS] & (RELEASED | CRDT | TOUCHED) and _is_later_form(other, values[at]):
             values = [*values[:at], other, *values[at + 1 :]]
     return actor, n, values if keep >= len(values) else values[:keep]
 
 
 def _is_later_form(value: Value, other: Value) -> bool:
-    """Whether a value is the released or renewed form of another with the same dot."""
-    if value[FLAGS] & CRDT and value[EXPIRES_MS] != other[EXPIRES_MS]:
-        return value[PUT_ID] == other[PUT_ID] and end_ms(value) > end_ms(other)
-    return value[FLAGS] & RELEASED != 0 and value == _released(other)
+    """Whether a value is a later form of another with the same dot."""
+    return value[PUT_ID] == other[PUT_ID] and form_order(value) > form_order(other)
+
+
+def form_order(value: Value) -> tuple[int, int, int, int, bytes]:
+    """A sort key for the forms of one put. A released form that has a payload is the last."""
+    _, flags, _, _, payload = value
+    return revision(value), end_ms(value), flags & RELEASED, flags, payload
+
+
+def revision(value: Value) -> int:
+    """The position of a value's last touch among the touches of its key, or 0 for none."""
+    _, flags, stamp_ms, _, _ = value
+    if not flags & TOUCHED:
+        return 0
+    return stamp_ms << SEQUENCE_BITS | flags >> SEQUENCE_SHIFT & SEQUENCE_MAX
+
+
+def has_new_form(clock: Clock) -> bool:
+    """Whether a value has a form that 0.10.0 does not prefer, so its replicas could not agree."""
+    for _, _, values in clock:
+        for _, flags, _, _, payload in values:
+            if flags & TOUCHED or (flags & RELEASED and payload):
+                return True
+    return False
 
 
 def end_ms(value: Value) -> int:
@@ -170,15 +198,20 @@ def end_ms(value: Value) -> int:
     return value[EXPIRES_MS] or NEVER_MS
 
 
-def _released(value: Value) -> Value:
-    put_id, flags, stamp_ms, expires_ms, _ = value
-    return put_id, flags | TOMBSTONE | RELEASED, stamp_ms, expires_ms, b""
+def release(
+    clock: Clock, wall_ms: int, remainder: Callable[[Value], bytes] = lambda value: b""
+) -> Clock:
+    """Return `clock` with a tombstone in place of each value that has expired by `wall_ms`.
 
+    `remainder` returns the tombstone's payload.
+    """
 
-def release(clock: Clock, wall_ms: int) -> Clock:
-    """Return `clock` with a tombstone in place of each value that has expired by `wall_ms`."""
+    def released(value: Value) -> Value:
+        put_id, flags, stamp_ms, expires_ms, _ = value
+        return put_id, flags | TOMBSTONE | RELEASED, stamp_ms, expires_ms, remainder(value)
+
     return [
-        (actor, n, [_released(x) if _has_expired(x, wall_ms) else x for x in values])
+        (actor, n, [released(x) if _has_expired(x, wall_ms) else x for x in values])
         for actor, n, values in clock
     ]
 

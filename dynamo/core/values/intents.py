@@ -9,6 +9,7 @@
     OVERWRITE     the current value                    CONFLICT, unless it may replace them unseen
     IF_SAME       what its context covers              CONFLICT
     IF_EXISTS     likewise, and that includes a value  CONFLICT, also if the key has no live value
+    TOUCH         nothing (see `touches`)              likewise, and if the row lacks a version
 
 In a last-write-wins bucket, a put without a condition supersedes every version instead, and a
 rewrite is treated like IF_SAME. `put_decision` applies these rules.
@@ -23,7 +24,7 @@ import msgspec
 from dynamo.core.base import messages as m
 from dynamo.core.values.crdt import CRDT_TAG
 
-ACTION_FLAGS = m.UPDATE | m.IF_SAME | m.IF_EXISTS
+ACTION_FLAGS = m.UPDATE | m.IF_SAME | m.IF_EXISTS | m.TOUCH
 
 
 class Action(Enum):
@@ -36,12 +37,14 @@ class Action(Enum):
     OVERWRITE = m.AUTO, 0
     IF_SAME = m.AUTO, m.IF_SAME
     IF_EXISTS = m.AUTO, m.IF_SAME | m.IF_EXISTS
+    TOUCH = m.AUTO, m.IF_SAME | m.TOUCH
 
     def __init__(self, mode: int, flags: int) -> None:
         self.mode = mode
         self.flags = flags
         self.is_conditional = flags & m.IF_SAME != 0
         self.must_cover_row = mode == m.AUTO
+        self.needs_value = flags & (m.IF_EXISTS | m.TOUCH) != 0
 
 
 _ACTIONS = {action.value: action for action in Action}
@@ -64,7 +67,7 @@ def intent_of(request: m.Put) -> Intent | None:
     """Decode a put, or return None if its mode and flags have no meaning together."""
     flags = request.flags
     action = _ACTIONS.get((request.mode, flags & ACTION_FLAGS))
-    if action is None or (flags & m.UPDATE and flags & m.DELETE):
+    if action is None or (flags & (m.UPDATE | m.TOUCH) and flags & m.DELETE):
         return None
     return Intent(
         action,
@@ -72,7 +75,7 @@ def intent_of(request: m.Put) -> Intent | None:
         is_plain=flags & m.PLAIN != 0,
         is_crdt=request.value[:1] == CRDT_TAG,
         is_unread=flags & m.UNREAD != 0,
-        expiry_flags=flags & (m.KEEP_TTL | m.NO_TTL | m.UPDATE),
+        expiry_flags=flags & (m.KEEP_TTL | m.NO_TTL | m.KEEP_NO_TTL | m.UPDATE),
         has_fixed_expiry=request.expires_ms > 0 and action is not Action.IF_EXISTS,
         read_ms=request.stamp_ms,
     )

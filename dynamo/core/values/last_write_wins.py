@@ -5,7 +5,8 @@
 
 Storage and replication are unchanged. Writes from both sides of a network partition remain as
 siblings until the next write, and reappear if the bucket returns to sibling mode. Deletes compete
-like other writes; otherwise an older concurrent value would reappear.
+like other writes; otherwise an older concurrent value would reappear. Once the last write is
+deleted or has expired, the row is purged with its older siblings.
 
 A timestamp is max(wall clock, highest timestamp in the row + 1). A later write on the same node
 always wins, and a fast clock wins only against nodes that have not received its write. On a busy
@@ -54,6 +55,16 @@ def visible_values(
     if last[dvv.FLAGS] & dvv.CRDT:
         return [value for value in visible if value[dvv.FLAGS] & dvv.CRDT]
     return [value for value in visible if value[dvv.PUT_ID] == last[dvv.PUT_ID]]
+
+
+def without_losers(clock: dvv.Clock) -> dvv.Clock:
+    """Return a row without the values that readers never see. Its dots have no meaning."""
+    last = min(dvv.values_of(clock), key=dvv.by_age)
+    is_crdt = last[dvv.FLAGS] & dvv.CRDT
+    return [
+        (actor, n, [x for x in values if x is last or x[dvv.FLAGS] & is_crdt])
+        for actor, n, values in clock
+    ]
 
 
 class TimestampIncrements:

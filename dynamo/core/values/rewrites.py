@@ -1,4 +1,6 @@
-"""Puts that store what they have read under a new dot: an expiry change, or merged siblings.
+"""Puts that store what they have read under a new dot, such as merged siblings.
+
+So does an expiry change while the gate is closed, or from a client of 0.10.0 (see `touches`).
 
 Such a *rewrite* has no content of its own. It supersedes the versions that it has read, and takes
 the place of the newest in the order of concurrent values (`dvv.by_age`):

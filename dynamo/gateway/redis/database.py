@@ -225,7 +225,7 @@ def _apply(
         params = _put_params(calls, item).with_flags(m.RESERVE)
         if isinstance(params.payload, _StoredPayload):
             params = replace(params, payload=read.values[0][m.VALUE_PAYLOAD])
-            return conditional.as_expiry_change(params, read)
+            return conditional.as_touch(params, read)
         return params
 
     op = yield from conditional.write_if(calls, target, decide)
@@ -238,7 +238,7 @@ def _apply(
         text = f"another node accepted a concurrent write of {key!r}, and only the newest counts"
         raise Overtaken(text, op="put", key=key, maybe_applied=True)
     if written.values and op.flags & m.DELETE:
-        yield from deleting.delete_survivors(op)  # a concurrent EXPIRE would undo a logout
+        yield from deleting.delete_survivors(op)  # a concurrent write would undo a logout
 
 
 def _item(value: list[Any]) -> Item:

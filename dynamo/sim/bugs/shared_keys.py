@@ -46,7 +46,7 @@ FANNING_OUT = scenario_with(weights={"fan_out": 1}, clients=2, load_ms=500)
 @bug("0.9.0: a get undid an acknowledged put", "I4", trigger=MERGING)
 def write_back_counts_as_a_new_write(patcher: Patcher) -> None:
     """A merged value is newer than the values that it merges."""
-    patcher.set(write_back, "as_expiry_change", lambda params, read: params)
+    patcher.set(write_back, "as_rewrite", lambda params, read: params)
 
 
 @bug("0.9.0: the last merge of modify undid an acknowledged put", "I4", trigger=MODIFYING)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from dynamo.core.hints.hints import EMPTY_OBJECT
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.release import ValueRelease
@@ -58,13 +60,16 @@ def released_by_the_local_clock(patcher: Patcher) -> None:
 @bug("I33: the last write must still hide older siblings", "I33", trigger=OUTAGE)
 def release_drops_the_timestamp(patcher: Patcher) -> None:
     """A released value loses its timestamp, so an older value wins under last write wins."""
-    real = dvv._released
+    real = dvv.release
 
-    def _released(value: dvv.Value) -> dvv.Value:
-        put_id, flags, _, expires_ms, payload = real(value)
-        return put_id, flags, 0, expires_ms, payload
+    def without_timestamp(value: dvv.Value) -> dvv.Value:
+        put_id, flags, stamp_ms, expires_ms, payload = value
+        return put_id, flags, 0 if flags & dvv.RELEASED else stamp_ms, expires_ms, payload
 
-    patcher.set(dvv, "_released", _released)
+    def release(*args: Any) -> dvv.Clock:
+        return [(actor, n, [*map(without_timestamp, values)]) for actor, n, values in real(*args)]
+
+    patcher.set(dvv, "release", release)
 
 
 @bug("H1: an expired hint still supersedes older values", "I9", trigger=OUTAGE)
