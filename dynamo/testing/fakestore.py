@@ -30,6 +30,7 @@ from dynamo.core.values.causal_context import merge_contexts
 from dynamo.core.values.context import seal, unseal
 from dynamo.core.values.expiry import expiry_origin
 from dynamo.core.values.intents import Action, intent_of
+from dynamo.core.values.touches import touch
 from dynamo.core.values.visible import visible_values
 
 NAMES = ("n1", "n2", "n3")
@@ -150,6 +151,11 @@ class FakeStore:
             return self._conflict(request, row.clock, wall_ms)
         value = value_to_store(value, row, intent, decision, bucket, wall_ms)
         context = decision.context
+        if intent.action is Action.TOUCH:
+            self._rows[key] = touch(row.clock, row.visible(bucket), value)
+            self.written.append(key)
+            response = self._stored(key, self._rows[key], request.w, context, put_id, wall_ms)
+            return replace(response, values=[], own=b"", put_ids=None)
         if builder is not None:
             context = builder.prepare(row.clock)
             if intent.action is Action.UPDATE:  # no other replica can renew an expired state

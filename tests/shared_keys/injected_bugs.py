@@ -12,7 +12,7 @@ from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator import put_decision
 from dynamo.core.coordinator.fanout import Fanout
-from dynamo.core.values import expiry
+from dynamo.core.values import dvv, expiry
 from dynamo.core.values.intents import Action
 from dynamo.core.values.last_write_wins import TimestampIncrements
 from dynamo.testing import fakestore
@@ -88,7 +88,7 @@ def response_hides_a_sibling_that_a_later_put_replaced(patch):
 
 
 def touch_revives_an_expired_value(patch):
-    patch.setattr(put_decision, "revives_expired_value", lambda *arguments: False)
+    patch.setattr(put_decision.Row, "visible", lambda row, bucket: dvv.live(row.clock, 0))
 
 
 def must_exist_is_checked_only_by_the_read(patch):

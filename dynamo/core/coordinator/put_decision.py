@@ -31,7 +31,7 @@ from dynamo.core.values.expiry import with_expiry
 from dynamo.core.values.intents import Action, Intent
 from dynamo.core.values.resent_updates import tombstone_payload
 from dynamo.core.values.rewrites import as_rewrite, may_add_sibling, revives_expired_value
-from dynamo.core.values.touches import has_unseen_touch, is_extension
+from dynamo.core.values.touches import has_unseen_touch, is_extension, is_touched_since
 from dynamo.core.values.visible import visible_values
 
 
@@ -126,7 +126,7 @@ def _meets_condition(row: Row, intent: Intent, context: dvv.Context, bucket: Pro
         return True
     if intent.read_ms and revives_expired_value(intent, clock, context, row.visible(bucket)):
         return False
-    if intent.action.is_conditional and not intent.is_delete and has_unseen_touch(clock, context):
+    if intent.action.is_conditional and has_unseen_touch(clock, context):
         return False
     return dvv.is_covered(clock, context)
 
@@ -161,9 +161,9 @@ def value_to_store(
 
 
 def _touched_since(row: Row, context: dvv.Context, bucket: Properties) -> list[dvv.Value]:
-    """Return the values that a client has read, if their expiry may have changed since."""
+    """Return the values that a client has read, if the expiry of any has changed since."""
     if not has_unseen_touch(row.clock, context) or dvv.lacks_versions(row.clock, context):
         return []
-    visible = row.visible(bucket)
     read = [x for x in dvv.covered_values(row.clock, context) if not is_extension(x)]
-    return [x for x in read if x in visible or x[dvv.FLAGS] & dvv.TOUCHED]
+    touched, visible = [x for x in read if is_touched_since(x, context)], row.visible(bucket)
+    return touched and [x for x in read if x in touched or x in visible]

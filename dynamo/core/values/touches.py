@@ -68,8 +68,12 @@ def with_equal_copies(clock: dvv.Clock) -> dvv.Clock:
 
     def following(value: dvv.Value) -> dvv.Value:
         other = latest.get(value[dvv.PUT_ID])
-        if other is None or value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.CRDT):
+        if other is None or value[dvv.FLAGS] & dvv.TOMBSTONE:
             return value
+        if dvv.revision(value) >= dvv.revision(other):
+            return value
+        if value[dvv.FLAGS] & dvv.CRDT and dvv.end_ms(value) < dvv.end_ms(other):
+            return value  # only a renewal extends a state, whose contents may differ
         origin, expires_ms = other[dvv.FLAGS] & _ORIGIN, other[dvv.EXPIRES_MS]
         return _touched(value, dvv.revision(other), origin, expires_ms)
 
@@ -82,6 +86,12 @@ def has_unseen_touch(clock: dvv.Clock, context: dvv.Context) -> bool:
         if context.get(actor, 0) < n and actor.startswith(ACTOR_PREFIX):
             return True
     return False
+
+
+def is_touched_since(value: dvv.Value, context: dvv.Context) -> bool:
+    """Whether a value has a later touch than any that `context` covers."""
+    seen = [n for actor, n in context.items() if actor.startswith(ACTOR_PREFIX)]
+    return dvv.revision(value) > max(seen, default=0)
 
 
 def is_extension(value: dvv.Value) -> bool:

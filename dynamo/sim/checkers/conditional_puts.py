@@ -99,5 +99,6 @@ def _is_conditional(request: m.Put, write: Write) -> bool:
 
 
 def _has_delete(obj: bytes) -> bool:
-    flags = (value[dvv.FLAGS] for value in dvv.values_of(dvv.decode(obj)))
+    """A put keeps a tombstone that has tags, even if it has seen it (see `resent_updates`)."""
+    flags = (x[dvv.FLAGS] for x in dvv.values_of(dvv.decode(obj)) if not x[dvv.PAYLOAD])
     return any(x & (dvv.TOMBSTONE | dvv.RELEASED) == dvv.TOMBSTONE for x in flags)

@@ -17,6 +17,7 @@ in `oracle`.
     EditChecker          I24        see `edits`
     ReleaseChecker       I33        see `released_values`
     FullDiskChecker      I38        see `full_disks`
+    SequenceChecker      I43        see `sequences`
     ConditionalPutChecker  I17      see `conditional_puts`
 """
 
@@ -36,6 +37,8 @@ from dynamo.core.coordinator.requests import Operation
 from dynamo.core.node import EVENTS_MAX, Node
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, intact
+from dynamo.core.values.touches import is_extension
+from dynamo.core.values.visible import visible_values
 from dynamo.sim.checkers.availability import AvailabilityChecker
 from dynamo.sim.checkers.checker import Changes, Checker, Drafts
 from dynamo.sim.checkers.conditional_puts import ConditionalPutChecker
@@ -50,6 +53,7 @@ from dynamo.sim.checkers.ownership import OwnershipChecker
 from dynamo.sim.checkers.peer_releases import PeerReleaseChecker
 from dynamo.sim.checkers.released_values import ReleaseChecker
 from dynamo.sim.checkers.rewrites import check_times
+from dynamo.sim.checkers.sequences import SequenceChecker
 from dynamo.sim.checkers.world_view import ViolationSnapshot, WorldView
 from dynamo.sim.hardware.machine import Host
 
@@ -233,6 +237,8 @@ class DotChecker(Checker):
         oracle, key = self.oracle, full_key_of(storage_key)
         uid = self._write_name(value[dvv.PUT_ID])
         write = oracle.writes.get(uid)
+        if is_extension(value):
+            return
         if write is None or write.key != key:
             oracle.accuse(
                 "I2", key, f"{host.name} stores {uid}, which was never written to this key"
@@ -299,11 +305,15 @@ class RowChecker(Checker):
     def _collected(self, host: Host, storage_key: bytes, mine: dvv.Clock) -> bool:
         """Return whether the row has no live value. No disk may still have what it supersedes."""
         world, node = self.world, host.node
-        if node is None or dvv.live(mine, node.turn.wall_ms, node.replica.superseded_ids):
+        if node is None:
+            return False
+        is_newest = self.oracle.is_last_write_wins(full_key_of(storage_key))
+        superseded = node.replica.superseded_ids
+        if visible_values(mine, is_newest, node.turn.wall_ms, superseded):
             return False
         world.mark("rows collected")
         world.acks.note_collected(storage_key, mine)
-        for value in dvv.live(mine, 0, node.replica.superseded_ids):
+        for value in visible_values(mine, is_newest, 0, superseded):
             self.oracle.discarded(world.uids.get(value[dvv.PUT_ID], ""), f"{host.name} purges")
         for name, other in world.hosts.items():
             if other.is_destroyed or not world.census.inside(name):
@@ -651,5 +661,6 @@ CHECKERS: tuple[type[Checker], ...] = (
     ReleaseChecker,
     FullDiskChecker,
     ConditionalPutChecker,
+    SequenceChecker,
     PeerReleaseChecker,
 )

@@ -18,6 +18,10 @@ class Exemption(Enum):
     """A documented limit. Reports use its name in lower case."""
 
     CLONE = "While a clone runs undetected, calls can fail, read stale values or increment twice."
+    CLOSED_GATE = (
+        "Until every member has been upgraded, a `touch` can undo a concurrent delete, and a "
+        "resent update can outlive the expiry of its key."
+    )
     EXPIRY_CLOCKS = (
         "Conflict detection never depends on the time of day. Expiry does, and so does the winner "
         "among concurrent writes in last-write-wins buckets, registers and `merge.newest`."

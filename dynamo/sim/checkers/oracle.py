@@ -94,6 +94,8 @@ Violations are reported under these ids, each checked in whole or in part:
   I41  whole    a node accepts no put that is so old that its id may have been forgotten
                 (`acks`)
   I42  whole    an overwrite replaces no value that was stored after it was sent (`overwrites`)
+  I43  whole    calls that do not overlap leave the value, type and expiry of a healthy ring, and a
+                `touch` never undoes a delete (`sequences`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks; no
                 timestamp is ahead of every node's ring time (`rewrites`)
   G9   end      nodes whose disks are all empty have no ring (`empty_starts`)

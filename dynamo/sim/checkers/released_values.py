@@ -11,8 +11,9 @@ from collections.abc import Sequence
 
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of
-from dynamo.core.values import dvv
+from dynamo.core.values import crdt, dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
+from dynamo.core.values.touches import is_extension
 from dynamo.sim.checkers.checker import Changes, Checker, Drafts
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.world_view import WorldView
@@ -26,7 +27,21 @@ def clock_of_record(space: int, record: bytes) -> dvv.Clock:
 
 
 def _values_of(space: int, record: bytes) -> list[dvv.Value]:
-    return dvv.values_of(clock_of_record(space, record))
+    return _without_tags(dvv.values_of(clock_of_record(space, record)))
+
+
+def _without_tags(values: list[dvv.Value]) -> list[dvv.Value]:
+    """Omit the payloads that only record a resent update, and the extensions of touches."""
+    return [
+        (*value[: dvv.PAYLOAD], b"") if _is_empty_state(value) else value
+        for value in values
+        if not is_extension(value)
+    ]
+
+
+def _is_empty_state(value: dvv.Value) -> bool:
+    is_state = value[dvv.FLAGS] & dvv.TOMBSTONE and value[dvv.PAYLOAD][:1] == crdt.CRDT_TAG
+    return bool(is_state) and not crdt.decode(value[dvv.PAYLOAD]).store
 
 
 class ReleaseChecker(Checker):
@@ -85,7 +100,8 @@ def unreleased_value(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
         wall_ms = host.node.turn.wall_ms if host.node is not None else 0
         for storage_key in host.disk.skeys():
             for obj in host.disk.held(storage_key):
-                for put_id, _, _, expires_ms, payload in dvv.values_of(dvv.decode(obj)):
+                values = _without_tags(dvv.values_of(dvv.decode(obj)))
+                for put_id, _, _, expires_ms, payload in values:
                     if not payload or not 0 < expires_ms <= wall_ms:
                         continue
                     if len(names) == 1:

@@ -46,7 +46,8 @@ guard, discard, revise
           calls that never degrade; see `undegraded`
 invalidate, empty
           delete a key or a CRDT through `kv.delete`; see `deleting`
-reuse     delete a set, and add to it again after a restart; see `reusing`
+follow, logout
+          delete and touch a key between and during other calls; see `sequences`
 increment, session
           edit a cache integer or a web session; see `edits`
 cache, evict
@@ -89,9 +90,9 @@ from dynamo.sim.clients.modifying import add_by_modify, modify_or_resolve
 from dynamo.sim.clients.overtaking import overtake
 from dynamo.sim.clients.renewals import renew
 from dynamo.sim.clients.repeats import repeat, retry
-from dynamo.sim.clients.reusing import reuse
 from dynamo.sim.clients.scans import scan
 from dynamo.sim.clients.scripts import script
+from dynamo.sim.clients.sequences import follow, logout
 from dynamo.sim.clients.stampedes import stampede
 from dynamo.sim.clients.undegraded import discard, guard, revise
 from dynamo.sim.clients.updates import count, fill, last, tag
@@ -481,7 +482,8 @@ ACTIONS: dict[str, Action] = {
     "stampede": stampede,
     "invalidate": invalidate,
     "empty": empty,
-    "reuse": reuse,
+    "follow": follow,
+    "logout": logout,
     "revise": revise,
     "amend": lambda client: add_by_modify(client, shared(client)),
     "guard": lambda client: guard(client, shared(client)),

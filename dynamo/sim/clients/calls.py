@@ -21,6 +21,7 @@ from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.client.protocol.queues import OpenOps
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import split
+from dynamo.core.values.intents import Action
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import INFO, OK, Seen, Write
 from dynamo.sim.checkers.oracle import uid_of
@@ -217,8 +218,13 @@ class ObservedCall(SimulatedBucket):
         oracle.note_ttl(write, op.params.ttl_ms, op.flags, [value.write for value in kept])
 
     def begin_write(self, op: Op) -> Write:
-        """Register a new put with the oracle. A value that it has seen before gets a new label."""
+        """Register a new put with the oracle. A value that it has seen before gets a new label.
+
+        A touch is sent as by a client of 0.10.0, which stores it. `sequences` touches in place.
+        """
         client, payload = self._client, op.params.payload
+        if op.flags & m.TOUCH:
+            op.params = op.params.for_action(Action.IF_SAME)
         uid = uid_of(payload)
         if not uid or uid in client.oracle.writes:
             uid, (_, newline, body) = client.new_uid(), payload.partition(b"\n")

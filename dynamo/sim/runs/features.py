@@ -99,7 +99,10 @@ ACTIONS = {
         dedicated_clients(200, lanes=2, renew=1), seen="op renew", chance=0.4
     ),
     "deleted crdts": _feature(
-        dedicated_clients(300, lanes=3, reuse=1), seen="op reuse", chance=0.4
+        dedicated_clients(200, lanes=3, follow=1), seen="call of a sequence", chance=0.4
+    ),
+    "touched deletes": _feature(
+        dedicated_clients(300, lanes=2, logout=1), seen="touched beside a delete"
     ),
     "conditions": _feature(actions(race=4, guard=8, change=5), seen=("op race", "op guard")),
     "delete_all": _feature(actions(clear=3), seen="delete_all completed"),

@@ -23,7 +23,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.admin.inspector import Inspector
 from dynamo.sim.admin.operator_checks import run_admin_checks
-from dynamo.sim.checkers import crdts, edits, lww
+from dynamo.sim.checkers import crdts, edits, lww, sequences
 from dynamo.sim.checkers.availability import CLOCK_RECOVERY_MS
 from dynamo.sim.checkers.disks import clock_of
 from dynamo.sim.checkers.exemptions import Exemption
@@ -45,13 +45,13 @@ DRAIN_MS = 2_000 + TIMEOUT_MS_MAX
 
 CLOCKS_OFF_MS = 200  # peer clock readings are stale by the response latency
 
+type _Judge = crdts.CrdtChecker | lww.LwwChecker | edits.EditChecker | sequences.SequenceChecker
 # The buckets whose values the oracle does not check.
-OWN_CHECKERS: dict[
-    bytes, Callable[[World], crdts.CrdtChecker | lww.LwwChecker | edits.EditChecker]
-] = {
+OWN_CHECKERS: dict[bytes, Callable[[World], _Judge]] = {
     crdts.PREFIX: crdts.crdt_checker,
     lww.PREFIX: lww.lww_checker,
     edits.PREFIX: edits.edit_checker,
+    sequences.PREFIX: sequences.sequence_checker,
 }
 
 Rows = dict[str, dict[bytes, bytes]]  # host -> storage key -> record

@@ -20,6 +20,7 @@ class Version:
     value: object
     expiry: Expiry = field(default_factory=Expiry)
     order: int = field(default_factory=tick)  # the highest is the newest
+    touch: int = 0  # the number of its last touch among those of the key
     is_plain: bool = False  # it does not depend on a read
     is_extra: bool = False  # a plain put has added it to siblings that it had not read
     past: frozenset = frozenset()  # the versions that it has replaced, directly or not
@@ -36,6 +37,8 @@ class Read(NamedTuple):
     versions: frozenset
     live: list  # the versions that have a value, newest first
     writes: int
+    touches: int
+    expiries: dict  # of the versions in `live`, which a later touch may change
     at: float
 
     @property
@@ -50,7 +53,7 @@ class Read(NamedTuple):
 
     @property
     def expires_at(self):
-        return max((version.expiry.at for version in self.live), default=inf)
+        return max((self.expiries[version].at for version in self.live), default=inf)
 
 
 @dataclass
@@ -62,11 +65,22 @@ class Key:
     now: float = 0.0
     versions: set = field(default_factory=set)
     writes: int = 0
+    touches: int = 0
 
     def read(self):
         live = [x for x in self.versions if x.value is not None and x.expiry.at > self.now]
         live.sort(key=lambda version: -version.order)
-        return Read(frozenset(self.versions), live, self.writes, self.now)
+        expiries = {version: version.expiry for version in live}
+        return Read(frozenset(self.versions), live, self.writes, self.touches, expiries, self.now)
+
+    def is_unchanged(self, read):
+        return (read.writes, read.touches) == (self.writes, self.touches)
+
+    def touch(self, expiry):
+        """A touch adds no version, so whatever replaces a value also removes its touches."""
+        self.touches += 1
+        for version in self.read().live:
+            version.expiry, version.touch = expiry, self.touches
 
     def write(self, version, replaced):
         version.past = with_past(self.versions if self.last_write_wins else replaced)
@@ -80,13 +94,20 @@ class Key:
         return Expiry(self.now + (ttl or inf))
 
     def kept_expiry(self, read):
-        """A rewrite expires with the last value that it has read, but renews a default TTL."""
+        """A rewrite expires with the last value that it has read, but renews a default TTL.
 
-        def latest(versions, at):
-            expiries = [x.expiry for x in versions]
+        It follows a later touch of those values.
+        """
+
+        def latest(expiries, at):
             return max(Expiry(at + self.default_ttl, True) if x.is_default else x for x in expiries)
 
-        if read.live and not (expiry := latest(read.live, read.at)).is_default:
-            return expiry
         remaining = [version for version in self.read().live if version in read.live]
-        return latest(remaining, self.now) if remaining else self.new_expiry(None)
+        if touched := [x for x in self.versions & read.versions if x.touch > read.touches]:
+            return latest([x.expiry for x in touched + remaining], self.now)
+        expiries = [read.expiries[version] for version in read.live]
+        if expiries and not (expiry := latest(expiries, read.at)).is_default:
+            return expiry
+        if remaining:
+            return latest([version.expiry for version in remaining], self.now)
+        return self.new_expiry(None)

@@ -66,7 +66,7 @@ class Steps:
     def write_if_unchanged(self, read, may_force=False):
         def is_allowed(request):
             require(not request.is_forced or (may_force and request.is_late), "it must not force")
-            return request.is_forced or read.writes == self.key.writes
+            return request.is_forced or self.key.is_unchanged(read)
 
         return self.write(is_allowed)
 
@@ -161,7 +161,7 @@ class Steps:
             self.count_write(version, self.caller.last.reader, is_read=False)
 
     def count_write_without_read(self, version):
-        """`add` and `touch` do not change whether the caller has read the key."""
+        """`add` does not change whether the caller has read the key."""
         if self.caller.has_read():
             self.count_put_after_read(version, self.caller.reader, self.caller.shared_puts())
         else:
