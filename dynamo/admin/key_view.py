@@ -234,7 +234,8 @@ def _live(obj: reports.StoredObject) -> dict[Dot, reports.Value]:
 def _current(objects: list[reports.StoredObject]) -> list[Value]:
     """The values that survive the merge of all objects, newest first."""
     known = [(_clock(obj), _live(obj)) for obj in objects]
-    everything = {dot: value for _, live in known for dot, value in live.items()}
+    forms = [item for _, live in known for item in live.items()]
+    everything = dict(sorted(forms, key=lambda item: item[1]["stamp_ms"]))  # the last touch wins
     superseded = {
         (actor, n)
         for actor, n in everything

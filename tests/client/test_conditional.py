@@ -198,7 +198,7 @@ def test_touch_neither_hides_another_write_nor_conflicts_with_the_callers_own() 
     with pytest.raises(dynamo.ConflictError):
         kv.touch("k", 60)
     assert kv.bucket("default", merge=max).touch("k", 60)
-    assert kv["k"] == 7
+    assert (sorted(kv.read("k").siblings), kv.ttl("k")) == ([3, 7], 60)
 
 
 def test_delete_all_is_paced_and_limited_to_its_prefix(kv: Any, clock: Any) -> None:
@@ -260,10 +260,7 @@ def test_a_later_write_across_a_network_partition_survives_delete_all(
         assert list(kv.scan(r=2, partial=True)) == []
         ring.heal()
         ring.wait_converged()
-        touched = [] if conflicts == "newest" else [["old"]]  # a touch makes no value newer
-        assert [entry.siblings for entry in kv.scan()] == (
-            touched if later == "touch" else [["new"]]
-        )
+        assert [entry.siblings for entry in kv.scan()] == ([] if later == "touch" else [["new"]])
 
 
 def test_delete_all_reports_the_time_of_the_delete_with_last_write_wins() -> None:

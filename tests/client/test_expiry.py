@@ -130,19 +130,23 @@ def test_a_hot_last_write_wins_key_keeps_renewing_its_default_ttl():
         assert left(bucket, "hot") == DEFAULT_S
 
 
-def test_modify_keeps_a_key_permanent_when_it_merges_a_concurrent_touch():
+@pytest.mark.parametrize("has_touch", [True, False], ids=["held", "limit: not received"])
+def test_modify_follows_a_concurrent_touch_that_its_coordinator_holds(has_touch):
     with dynamo.sim.Ring(nodes=3, partitions=4, exchange_ms=100_000) as ring:
         here, there = (ring.client(via=name, r=1).bucket("b") for name in ("n1", "n2"))
         here.put("k", ["a"], ttl=EXPLICIT_S, w="all")
 
         def change(old):
-            ring.partition(["n1"])
-            there.touch("k", None)
-            ring.heal()
+            if there.ttl("k") is not None:
+                if not has_touch:
+                    ring.partition(["n1"])
+                there.touch("k", None, w="all" if has_touch else 2)
+                ring.heal()
             return [*old, "b"]
 
         here.modify("k", change, merge=merge.union, w="all")
-        assert (sorted(here.read("k", r="all").value), here.ttl("k")) == (["a", "b"], None)
+        assert sorted(here.read("k", r="all").value) == ["a", "b"]
+        assert (here.ttl("k") is None) == has_touch
 
 
 def test_resolving_ignores_the_expiry_of_a_sibling_that_it_does_not_replace():

@@ -7,6 +7,7 @@ import pytest
 
 import dynamo
 import dynamo.sim
+from tests.support.rings.simulated.histories import pass_only_lookups
 
 pytestmark = pytest.mark.thorough
 
@@ -80,10 +81,11 @@ def test_after_an_unknown_outcome_a_repeated_add_is_harmless_and_an_increment_co
     with simulated(3) as ring:
         kv = ring.client(via="n1")
         for write in lambda: kv.set("tags").add("tea"), lambda: kv.counter("hits").increment():
-            ring.partition({"n1"})
+            reconnect = pass_only_lookups(ring, "n1")
             with pytest.raises(dynamo.QuorumTimeout) as raised:
                 write()
             assert raised.value.maybe_applied
+            reconnect()
             recover(ring)
             ring.advance(DETECTED_S)
             write()

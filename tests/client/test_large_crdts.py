@@ -70,7 +70,7 @@ def test_a_set_merged_beyond_the_limit_replicates_and_can_shrink():
     manual_ring.isolate(a)
     for node in (a, b):
         adds = [[[], cv.ADD, node.encode() * size] for size in (1, 400)]
-        manual_ring.update(node, cv.SET, *adds, put_id=node, w=1)
+        manual_ring.update(node, cv.SET, *adds, put_id=node, w=1, ms=300)
     manual_ring.settle()
     assert len(manual_ring.merged(c)) == 4
     assert manual_ring.update(c, cv.SET, [[], cv.ADD, b"x"], put_id="add").code == m.TOO_LARGE

@@ -75,7 +75,7 @@ def test_a_touch_reads_the_replicas_directly(monkeypatch):
     assert all(x & m.WITH_DOTS for x in flags)
 
 
-def test_a_put_replaces_a_touch_and_the_own_write_that_the_touch_missed():
+def test_a_put_replaces_the_own_write_that_a_touch_missed():
     with Ring(nodes=3, seed=1, partitions=1) as ring:
         kv = ring.client(r=1, w=1)
         primary = kv.put("k", "old", w="all").acked_by[0]
@@ -88,7 +88,7 @@ def test_a_put_replaces_a_touch_and_the_own_write_that_the_touch_missed():
         ring.heal()
         ring.start(primary)
         ring.wait_converged()
-        assert sorted(ring.client().read("k", r="all").siblings) == ["new", "old"]
+        assert ring.client().read("k", r="all").siblings == ["new"]
         kv["k"] = "last"
         assert ring.client().read("k", r="all").siblings == ["last"]
 

@@ -47,7 +47,9 @@ ORDINARY_FLAGS = {
     | m.PLAIN
     | m.RESERVE
     | m.KEEP_TTL
-    | m.NO_TTL,
+    | m.NO_TTL
+    | m.KEEP_NO_TTL
+    | m.TOUCH,
 }
 # Values that differ from the defaults. A timeout reaches the request as the operation's deadline.
 ARGUMENTS = {

@@ -1,8 +1,9 @@
-"""An addition that a client has sent to two nodes counts once (T7)."""
+"""An update that a client has sent to two nodes counts once, whatever follows it (T7)."""
 
 import pytest
 
 import dynamo.sim
+from tests.support.rings.simulated.histories import pass_only_lookups
 
 
 def in_map(kv, change):
@@ -45,17 +46,19 @@ def fail_during(ring, *calls):
 
     def when_connected(call):
         def run(kv):
-            kv.get("warm")
+            kv.get("warm", r="all")
             ring.advance(0.1)
-            ring.partition([primary])
+            if not reconnect:
+                reconnect.append(pass_only_lookups(ring, primary))
             call(kv)
 
         return run
 
+    reconnect = []
     ring.run(*map(when_connected, calls))
     assert ring.world.hosts[primary].node.replica.keys == 2, "it has stored a first attempt"
     ring.kill(primary)
-    ring.heal()
+    reconnect[0]()
     ring.advance(3)
     return primary
 
@@ -113,3 +116,52 @@ def test_another_addition_that_only_the_failed_node_has_wins_over_the_removal(ri
     ring.client(via=primary, w=1).set("k").add("eve")
     ring.heal()
     assert final_value(ring, primary) == {"eve"}
+
+
+def add(*elements, ttl=None):
+    return lambda kv: kv.set("k", ttl=ttl).add(*elements)
+
+
+RELEASE = object()  # wait until a value with a short TTL has been released
+
+# What follows the resent updates, and the key's value and TTL after their first node has returned.
+LATER_CALLS = {
+    "shorter lifetime": ([delete, add("eggs", ttl=2)], None, None),
+    "released": ([delete, add("eggs", ttl=2), RELEASE], None, None),
+    "released and reused": ([delete, add(1, ttl=2), RELEASE, add(2, ttl=99)], {2}, 99),
+    "plain value": ([delete, lambda kv: kv.put("k", 1), lambda kv: kv.put("k", 2)], 2, None),
+    "another type": ([delete, lambda kv: kv.counter("k").increment()], 1, None),
+    "touch": ([lambda kv: kv.touch("k", 99)], {"jam", 0, 1}, 99),
+    "update with a TTL": ([add("eggs", ttl=99)], {"jam", "eggs", 0, 1}, 99),
+    "touch and release": ([lambda kv: kv.touch("k", 2), RELEASE], None, None),
+    "expiry and plain value": (
+        [lambda kv: kv.touch("k", 2), RELEASE, lambda kv: kv.put("k", 1)],
+        1,
+        None,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", LATER_CALLS)
+@pytest.mark.parametrize("is_removed_too", [False, True])
+def test_later_calls_cover_the_first_attempts(name, is_removed_too):
+    calls, value, ttl = LATER_CALLS[name]
+    brief = {"timeout_ms_max": 1_000, "background_timeout_ms": 1_000}
+    with dynamo.sim.Ring(nodes=3, seed=1, partitions=1, **brief) as ring:
+        kv = ring.client()
+        kv.set("k").add("jam", *["old"] * is_removed_too)
+        updates = [add(0), add(1), *[lambda kv: kv.set("k").discard("old")] * is_removed_too]
+        primary = fail_during(ring, *updates)
+        for call in calls:
+            if call is RELEASE:
+                ring.advance(15)
+            else:
+                call(kv)
+        if RELEASE in calls:
+            assert any(x.node and x.node.stats["rows_released"] for x in ring.world.hosts.values())
+        ring.start(primary)
+        ring.advance(3)
+        for _ in range(2):
+            assert kv.read("k", r="all").siblings == ([] if value is None else [value])
+            assert value is None or (kv.ttl("k") is None) == (ttl is None)
+            ring.wait_converged()

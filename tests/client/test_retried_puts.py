@@ -73,13 +73,17 @@ def test_every_kind_of_read_returns_one_value(kv: Any) -> None:
         (lambda kv: kv.modify("k", lambda number: number + 1), [7]),
         (lambda kv: kv.bucket("default", merge=dynamo.merge.raise_).put("k", 7), [7]),
         (lambda kv: kv.bucket("default", merge=sum).put("k", 7), [19]),
-        (lambda kv: kv.touch("k", 60), [6]),
         (lambda kv: kv.pop("k"), []),
     ],
 )
 def test_a_write_replaces_all_identical_siblings(kv: Any, write: Any, left: list[int]) -> None:
     write(kv)
     assert kv.read("k").siblings == left
+
+
+def test_identical_siblings_are_still_one_value_after_a_touch(kv: Any) -> None:
+    assert kv.touch("k", 60)
+    assert (kv["k"], round(kv.ttl("k"))) == (6, 60)
 
 
 @pytest.mark.parametrize("other_is_plain", [False, True])

@@ -16,6 +16,7 @@ from dynamo.embedded import processes
 from tests.support import ROOT
 from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, environment
 from tests.support.rings.processes.modify_load import Load
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.rocksdb, pytest.mark.timeout(300)]
 
@@ -154,3 +155,39 @@ def test_old_and_current_clients_and_nodes_share_a_key(
         assert {"L", "R", 2} <= set(reply), "and nobody has read them"
         assert old("resolve", key, "both") is True
         assert new("read", key) == ["both"]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("engine", ["rocksdb", "sqlite"])
+def test_a_touch_in_place_needs_every_member_and_then_prevents_a_downgrade(
+    old: Path, engine: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def restart(name: str, code: Path) -> None:
+        monkeypatch.setattr(processes, "_environment", lambda: environment(code))
+        ring.stop(name)
+        ring.start(name)
+
+    def touch(ttl: int) -> bool:
+        """Return whether the value has kept its dot, so that an earlier read still covers it."""
+        kv.put("k", "old", w="all")
+        entry = kv.read("k")
+        assert kv.touch("k", ttl, w="all")
+        assert ttl - 30 < kv.ttl("k") <= ttl
+        is_in_place = not kv.put("k", "new", context=entry.context, w="all").siblings
+        kv.put("k", "last", context=kv.read("k").context, w="all")
+        return is_in_place
+
+    with dynamo.local(nodes=3, engine=engine) as ring, ring.client(timeout=10) as kv:
+        restart("n3", old)
+        ring.wait_converged(timeout=60)
+        assert not touch(600)
+        restart("n2", old)  # the store still has the earlier format
+        for name in ("n2", "n3"):
+            restart(name, ROOT)
+        ring.wait_converged(timeout=60)
+        until(lambda: touch(900))
+        with pytest.raises(dynamo.DynamoError, match="format 4"):
+            restart("n3", old)
+        monkeypatch.setattr(processes, "_environment", lambda: environment(ROOT))
+        ring.start("n3")
+        assert kv.get("k", r="all") == "last"

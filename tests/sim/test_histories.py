@@ -6,13 +6,12 @@ from functools import cache
 
 import pytest
 
-from tests.support.rings.simulated.histories import CALLS, HEALTHY, OUTAGES, Result, histories, run
+from tests.support.rings.simulated.histories import CALLS, HEALTHY, OUTAGES, histories, run
 
 pytestmark = pytest.mark.timeout(600)
 
-WITH_RESENDS = ("short isolation", "lasting isolation")
 # A call whose only attempt went to the faulty node has an unknown outcome.
-WITH_ERRORS = ("pause", *WITH_RESENDS)
+WITH_ERRORS = ("pause", "blip", "short isolation", "lasting isolation")
 CORE_CALLS = {"write", "write short", "discard", "touch", "delete", "nothing"}
 CORE_CALLS |= {"write value", "write set"}
 SELECTIONS = {
@@ -26,26 +25,13 @@ def healthy_results(selection: str, nodes: int, has_new_clients: bool):
     return run(SELECTIONS[selection], HEALTHY, nodes, has_new_clients)
 
 
-def only_expires_late(result: Result, expected: Result) -> bool:
-    """Whether a key has the expected values until it should expire. It was not deleted."""
-    pairs = zip(result.values, expected.values, strict=True)
-    return bool(expected.values[0]) and all(got == right for got, right in pairs if right)
-
-
 def compare(selection: str, outage: str, nodes: int, has_new_clients: bool) -> None:
     expected = healthy_results(selection, nodes, has_new_clients)
     results = run(SELECTIONS[selection], OUTAGES[outage], nodes, has_new_clients)
     valid = [history for history in results if not expected[history].errors]
     compared = [x for x in valid if not (outage in WITH_ERRORS and results[x].errors)]
     assert len(compared) > 0.75 * len(results)
-    differences = {}
-    for history in compared:
-        bucket, _, during, _ = history
-        is_crdt = bucket not in ("plain", "newest")
-        was_resent = outage in WITH_RESENDS and is_crdt and during != "nothing"
-        result, right = results[history], expected[history]
-        if result != right and not (was_resent and only_expires_late(result, right)):
-            differences[history] = result, right
+    differences = {x: (results[x], expected[x]) for x in compared if results[x] != expected[x]}
     assert not differences, f"{len(differences)} of {len(compared)} histories differ"
 
 

@@ -463,13 +463,27 @@ def test_a_store_gets_the_current_format_when_it_is_opened(tmp_path: Path, earli
 
 
 @on_each_engine
+def test_a_raised_format_is_committed_with_its_batch_and_kept(tmp_path: Path) -> None:
+    for is_raised, expected in ((False, 3), (True, 3), (False, 4)):
+        store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
+        assert json.loads(store.get(META, b"store.identity") or b"")["format"] == expected
+        if is_raised:
+            store.raise_format()
+            store.commit(sync=True)
+        store.close()
+    offline.reassign(tmp_path / "n1", "other", "n2", {})
+    rows = offline.read_space(tmp_path / "n1", META)[1]
+    assert json.loads(rows[b"store.identity"])["format"] == 4
+
+
+@on_each_engine
 def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     identity = json.loads(store.get(META, b"store.identity") or b"")
-    store.put(META, b"store.identity", json.dumps({**identity, "format": 4}).encode())
+    store.put(META, b"store.identity", json.dumps({**identity, "format": 5}).encode())
     store.close()
     with pytest.raises(
-        StoreMismatch, match=r"format 4, but this version reads only up to 3.*newer"
+        StoreMismatch, match=r"format 5, but this version reads only up to 4.*newer"
     ):
         open_store(tmp_path / "n1", "fsync", "ring", "n1")
 

@@ -69,6 +69,7 @@ from dynamo.core.rows.bucket_summary import candidate_rows
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, encode_record, intact, tree_hash
+from dynamo.core.values.touches import is_extension
 from dynamo.core.version import VERSION
 
 BUCKET_ROWS_MAX = 20_000  # rows read per query: about 40 ms
@@ -422,7 +423,9 @@ class Inspection:
                     "actor": actor.hex(),
                     "n": n,
                     "minted_here": self._is_own(partition, actor),
-                    "values": [_value(n - i, value) for i, value in enumerate(values)],
+                    "values": [
+                        _value(n - i, x) for i, x in enumerate(values) if not is_extension(x)
+                    ],
                 }
                 for actor, n, values in dvv.decode(obj)
             ],
@@ -438,6 +441,7 @@ class Inspection:
 def _value(n: int, value: dvv.Value) -> reports.Value:
     put_id, flags, stamp_ms, expires_ms, payload = value
     is_deleted = flags & (dvv.TOMBSTONE | dvv.RELEASED) == dvv.TOMBSTONE
+    payload = b"" if flags & dvv.RELEASED else payload  # it has at most tags
     return {
         "n": n,
         "put_id": put_id.hex(),

@@ -83,7 +83,7 @@ class Failback:
         if message.failback_ms > 0:
             self._returning[sender] = until_ms = now_ms + min(message.failback_ms, FAILBACK_MS)
             self.until_ms = max(self.until_ms, until_ms)
-        status = 0 if self.has_substituted else m.NOT_A_SUBSTITUTE
+        status = m.NOT_A_SUBSTITUTE if message.failback_ms and not self.has_substituted else 0
         if self._cluster.closed is None and self.remaining_ms():
             self.forwards_until_ms = now_ms + self._config.replica_timeout_ms
             status |= m.ACCEPTS_FAILBACK

@@ -191,7 +191,8 @@ class Serving:
         """
         replica, table = self._replica, self._table
         storage_keys = [ring.storage_key(row[1], table.partitions) for row in batch.rows]
-        records = [] if replica.has_damage else replica.records(storage_keys)
+        has_status = replica.has_damage or self._failback.remaining_ms()
+        records = [] if has_status else replica.records(storage_keys)
         reqs, others = [], []
         for row, storage_key, record in zip(batch.rows, storage_keys, records, strict=False):
             req, _, ver, phase, put_id, check = row

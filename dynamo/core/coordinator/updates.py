@@ -41,7 +41,7 @@ import msgspec
 from dynamo.core.base.messages import BAD_CONTEXT, INVALID, TOO_LARGE, WRONG_TYPE, Malformed
 from dynamo.core.coordinator.requests import Rejected
 from dynamo.core.values import crdt, dvv, packed
-from dynamo.core.values.causal_context import CausalContext, tag_of_put
+from dynamo.core.values.causal_context import GAP, CausalContext, tag_of_put
 from dynamo.core.values.crdt import NAMES, OutOfBounds, TypeMismatch, UnseenAdd
 from dynamo.core.values.crdt_siblings import is_state
 from dynamo.core.values.resent_updates import context_in
@@ -194,6 +194,19 @@ class CrdtUpdate:
             )
         self._first_result, self._first_dot = payload, {actor: n}
         return *value[: dvv.PAYLOAD], payload
+
+    def is_in_effect(self, clock: dvv.Clock) -> bool:
+        """Whether a row that has superseded this update still has anything that it added."""
+        states = [x[dvv.PAYLOAD] for x in self._visible_values(clock) if x[dvv.FLAGS] & dvv.CRDT]
+        if not self.repeatable:
+            return bool(states)  # a later increment replaces its dot, but includes its amount
+        ((actor, n),) = self._first_dot.items()
+        only_own = CausalContext({actor: n}, [(actor, n - 1, GAP)] * (n > 1))
+        for state in map(crdt.decode, states):
+            removal = crdt.CrdtState(state.kind, only_own.known, only_own.entries())
+            if crdt.merge([state, removal]).store != state.store:
+                return True
+        return False
 
     def _tag(self, put_id: bytes) -> int:
         """The tag of this update and its dots, or 0 if it needs none or has no room for one."""

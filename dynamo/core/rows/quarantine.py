@@ -112,6 +112,8 @@ def has_live_value(clock: dvv.Clock) -> bool:
 
 def written_ms(value: dvv.Value) -> int:
     """When a value was written. The timestamp of a tombstone may be backdated (see `dvv`)."""
+    if value[dvv.FLAGS] & dvv.TOUCHED:
+        return dvv.written_ms(value)  # or a touch could bring back a value that was purged
     is_delete = value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.RELEASED) == dvv.TOMBSTONE
     return max(value[dvv.STAMP_MS], value[dvv.EXPIRES_MS] if is_delete else 0)
 

@@ -54,10 +54,14 @@ class ComparedRows:
         for key, record in budget.scan(COMPARED, ROWS + start, ROWS_END):
             yield key[len(ROWS) :], _decode(record)
 
+    def get(self, storage_key: bytes) -> Difference | None:
+        """Return a row's entry, if it has one."""
+        record = self._store.get(COMPARED, ROWS + storage_key)
+        return _decode(record) if record else None
+
     def set(self, storage_key: bytes, difference: Difference | None) -> None:
         """Store or delete a row's entry."""
-        record = self._store.get(COMPARED, ROWS + storage_key)
-        before = _decode(record) if record else None
+        before = self.get(storage_key)
         if difference == before:
             return
         if before is not None:

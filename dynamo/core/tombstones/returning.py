@@ -6,8 +6,9 @@ It keeps everything, converts its hints to rows, and works through the rows page
 
     compare   ASK_DELETED returns the replicas' versions. Rows with values that they lack are listed
               (see `compared_rows`), and compared again from time to time
-    restore   OFFER, with the mark RESTORED, merges the listed rows into the replicas' rows. It runs
-              only while an operator's command keeps asking for it
+    restore   OFFER, with the mark RESTORED, merges the listed values into the replicas' rows. It
+              omits their siblings, which the ring may have deleted and purged. It runs only while
+              an operator's command keeps asking for it
 
 A node that was removed with DISCARD deletes its rows and hints instead.
 
@@ -42,6 +43,7 @@ from dynamo.core.rows.quarantine import (
     delete_quarantined,
     has_live_value,
     is_dead,
+    split_outdated,
     without_covered,
     written_ms,
 )
@@ -343,7 +345,8 @@ class ReturnCheck:
         timeout_ms = self._config.background_timeout_ms
         ver, phase = self._cluster.table.ownerships[partition].epoch
         if rows and self._restore is not None:
-            objs = [[storage_key, dvv.encode(clock)] for storage_key, clock in rows.items()]
+            parts = {key: self._split(key, clock)[0] for key, clock in rows.items()}
+            objs = [[key, dvv.encode(part)] for key, part in parts.items() if part]
             return m.Offer(
                 req=req,
                 timeout_ms=timeout_ms,
@@ -414,10 +417,36 @@ class ReturnCheck:
             for storage_key, clock in page.rows.items():
                 self._compared.set(storage_key, self._difference(page, storage_key, clock))
         elif not self._is_unanswered:
-            before = self.count + self.outdated
-            for storage_key in page.rows:
-                self._delete(storage_key)
-            self._restore.keys += before - self.count - self.outdated
+            for storage_key, clock in page.rows.items():
+                self._restore.keys += self._finish_restore(storage_key, clock)
+
+    def _listed(
+        self, clock: dvv.Clock, difference: Difference | None, outdated: bool
+    ) -> list[dvv.Value]:
+        """Return the values that the ring lacks. Without `outdated`, they must be recent."""
+        ids = difference.ids if difference else []
+        lacking = [x for x in dvv.values_of(clock) if x[dvv.PUT_ID] in ids]
+        return [x for x in lacking if outdated or written_ms(x) >= self._since_ms]
+
+    def _split(self, storage_key: bytes, clock: dvv.Clock) -> tuple[dvv.Clock, dvv.Clock]:
+        """Split a row into the part that the current restore sends, and the rest."""
+        outdated = self._restore is not None and OUTDATED in self._restore.kinds
+        listed = self._listed(clock, self._compared.get(storage_key), outdated)
+
+        def is_sent(entry: dvv.Entry) -> bool:
+            return any(x in listed or is_dead(x, self._turn.wall_ms) for x in entry[dvv.VALUES])
+
+        return split_outdated(clock, is_sent)
+
+    def _finish_restore(self, storage_key: bytes, clock: dvv.Clock) -> bool:
+        """Delete a restored row, except its outdated values. Return whether the key was listed."""
+        difference, (_, rest) = self._compared.get(storage_key), self._split(storage_key, clock)
+        self._delete(storage_key)
+        if ids := [value[dvv.PUT_ID] for value in self._listed(rest, difference, True)]:
+            partition = partition_of_storage_key(storage_key)
+            self._replica.merge(partition, storage_key, dvv.encode(rest))
+            self._compared.set(storage_key, Difference(OUTDATED, ids))
+        return difference is not None and difference.kind != DORMANT
 
     def _difference(self, page: _Page, storage_key: bytes, clock: dvv.Clock) -> Difference | None:
         lacking = [x for x in dvv.values_of(clock) if x[dvv.PUT_ID] not in page.covered]
@@ -443,11 +472,11 @@ class ReturnCheck:
         self, start: bytes, budget: RowBudget, outdated: bool
     ) -> Iterator[tuple[bytes, list[dvv.Value]]]:
         """Yield the next keys from `start`, with the values to list. Some have none."""
-        for storage_key, (kind, ids) in self._compared.entries(start, budget):
-            is_listed = kind == RECENT or (outdated and kind == OUTDATED)
+        for storage_key, difference in self._compared.entries(start, budget):
+            is_listed = difference.kind == RECENT or (outdated and difference.kind == OUTDATED)
             obj = self._replica.obj(storage_key) if is_listed else b""
             budget.spend(len(obj))
-            yield storage_key, [x for x in dvv.values_of(dvv.decode(obj)) if x[dvv.PUT_ID] in ids]
+            yield storage_key, self._listed(dvv.decode(obj), difference, outdated)
 
     def restore(self, outdated: bool) -> tuple[int, bool]:
         """Start or continue a restore. Return the keys restored meanwhile, and if more follow."""

@@ -88,6 +88,8 @@ def follow(client: SimClient) -> Lane:
         if not has_succeeded or len(sites) > 1:
             return
         if call.writes and call.writes[-1].payload is not None:
+            if call.returned.siblings:  # a resent put cannot get CONFLICT
+                return
             state = state._replace(value=call.writes[-1].payload)
         writes += call.writes
         checker.expected[key] = Expectation(state, writes)
@@ -103,14 +105,15 @@ def follow(client: SimClient) -> Lane:
 
 
 def _stale_replica(client: SimClient, key: bytes) -> str:
-    """Return a running replica of the client's site whose row differs from most others, or ""."""
+    """Return a reachable replica in the client's site whose row differs from most, or ""."""
     world = client.world
     storage_key = ring.storage_key(key, world.config.partitions)
     replicas = world.table.owners(ring.partition_of(key, world.config.partitions))
     local = world.network.in_site(world.network.site_of(client.any_node()), replicas)
     rows = {name: world.hosts[name].disk.peek(OBJECTS, storage_key) for name in local}
     counts = Counter(rows.values())
-    return next((x for x in rows if world.hosts[x].node and 2 * counts[rows[x]] < len(rows)), "")
+    stale = [x for x in rows if world.hosts[x].node and 2 * counts[rows[x]] < len(rows)]
+    return next((x for x in stale if all(world.network.are_joined(x, y) for y in rows)), "")
 
 
 def _next_call(

@@ -21,8 +21,9 @@ from dynamo.core.base.batch_messages import expand
 from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.cluster import ring
+from dynamo.core.rows.conflict_counts import CRDT_TYPE_BYTES
 from dynamo.core.values import dvv
-from dynamo.core.values.crdt import CRDT_TAG, decode
+from dynamo.core.values.crdt import CRDT_TAG
 from dynamo.core.values.crdt import NAMES as TYPES
 from dynamo.sim.checkers.disks import hints_of, rows_of
 from dynamo.sim.checkers.history import Write
@@ -274,8 +275,8 @@ class _Timeline:
             self._mentioned[uid] = None
 
     def _payload(self, payload: bytes) -> str:
-        if payload[:1] == CRDT_TAG:
-            return f"a {TYPES[decode(payload).kind]}"
+        if payload[:1] == CRDT_TAG:  # it may be truncated
+            return f"a {TYPES[payload[CRDT_TYPE_BYTES - 1]]}"
         label = payload[1:].split(b"\n", 1)[0].decode(errors="replace")
         uid = self.world.payloads.get(payload, label)
         self._mention(uid)

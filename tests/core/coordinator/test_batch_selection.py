@@ -19,6 +19,7 @@ from tests.support.rings.manual.paired import REPLICAS, PairedManualRing, one_pa
 
 # Everything else in `m.Put` must take the general path, including what is added later.
 SAFE_FLAGS = (m.ALLOW_LOST, m.SLOPPY, m.PLAIN, m.RESERVE, m.IF_SAME, m.NO_TTL, m.ALWAYS_AVAILABLE)
+SAFE_FLAGS += (m.KEEP_NO_TTL,)
 SAFE_FIELDS = (
     *("req", "timeout_ms", "key", "ver", "phase", "mode", "context", "put_id", "w", "flags"),
     *("ttl_ms", "value", "expires_ms", "reservation", "routing", "omit", "seen_ms"),

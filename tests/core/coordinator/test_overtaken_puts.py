@@ -2,10 +2,13 @@
 
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.values.crdt import ADD, SET
+from dynamo.core.values.edits import Increment, pack_integer
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.manual.paired import one_partition
 from tests.support.rings.manual.ring_changes import done
@@ -128,3 +131,48 @@ def test_a_replaced_put_that_gets_a_new_dot_does_not_win_under_last_write_wins(w
     assert manual_ring.read(coordinator, r=1) == ["last"]
     manual_ring.settle()
     assert manual_ring.read(coordinator, r=3) == ["last"]
+
+
+def deliver_first_update_late(manual_ring: ManualRing, *calls) -> str:
+    """As above, for an update and the calls that replace it. Return their coordinator."""
+    coordinator, _, late = manual_ring.owners()
+    manual_ring.hold = lambda src, dst, message: dst == late and isinstance(message, m.Replicate)
+    for call in calls:
+        assert isinstance(call(coordinator), m.PutOk)
+    first, *_, last = manual_ring.held
+    manual_ring.held = [last, first]
+    identity = manual_ring.nodes[coordinator].replica.identity
+    identity.retire_after_rollback(manual_ring.partition(), "another key")
+    manual_ring.release()
+    manual_ring.settle()
+    assert manual_ring.nodes[late].stats["dots_used_twice"] == 1
+    return coordinator
+
+
+def test_an_edit_that_is_taken_for_a_reused_dot_does_not_replace_its_successor() -> None:
+    manual_ring = ManualRing(exchange_ms=1_000_000)
+    edit = msgspec.msgpack.encode(Increment(b"=", b"", 1))
+
+    def put(number):
+        return lambda via: manual_ring.put(via, pack_integer(b"=", b"", number).decode())
+
+    def increment(via):
+        request = m.Put(999, 1_000, manual_ring.full(), 1, 0, m.CAUSAL, b"", b"i" * 16, 0, 0, 0,
+                        m.UPDATE | m.EDIT, 0, edit)  # fmt: skip
+        return manual_ring._ask(via, request, 12)
+
+    put(1)(manual_ring.owners()[0])
+    coordinator = deliver_first_update_late(manual_ring, increment, put(5), put(7))
+    assert manual_ring.read(coordinator, r=3) == [pack_integer(b"=", b"", 7).decode()]
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_an_addition_that_is_taken_for_a_reused_dot_does_not_undo_a_delete(is_recreated) -> None:
+    manual_ring = ManualRing(exchange_ms=1_000_000)
+
+    def add(element):
+        return lambda via: manual_ring.update(via, SET, [[], ADD, element], put_id=element.decode())
+
+    calls = [add(b"tea"), add(b"jam"), lambda via: manual_ring.delete(via, "delete")]
+    coordinator = deliver_first_update_late(manual_ring, *calls, *[add(b"eggs")] * is_recreated)
+    assert manual_ring.merged(coordinator, r=3) == ({"eggs"} if is_recreated else None)

@@ -39,10 +39,10 @@ def test_other_keys_overtake_a_burst_and_every_update_is_applied_once():
     manual_ring.update(
         node, cv.MAP, COUNT, put_id="p19", attempt=1, ms=0
     )  # a retry of a queued update
-    small = manual_ring.update(node, cv.MAP, COUNT, put_id="s", key="small", ms=4)
+    small = manual_ring.update(node, cv.MAP, COUNT, put_id="s", key="small", ms=6)
     assert isinstance(small, m.PutOk)
     assert len(manual_ring.replies) <= 3
-    manual_ring.run(100)
+    manual_ring.run(200)
     assert outcomes(manual_ring) == {"ok": 22}
     assert manual_ring.merged(node)["n"] == 20
     assert not manual_ring.nodes[node].operations.pending

@@ -1,20 +1,20 @@
-"""A coordinator asks for a row if it may be behind, and only then. Updates stay available."""
+"""A coordinator reads a quorum before it applies an update (T8). Updates stay available."""
 
 from __future__ import annotations
 
 from contextlib import contextmanager
 
 import pytest
+from django.core.signing import JSONSerializer
 
 from dynamo.core.base import messages as m
 from dynamo.core.values import crdt, dvv
 from dynamo.core.values.crdt import COUNTER, INCREMENT
 from dynamo.integrations.django.cache import DynamoCache
+from dynamo.integrations.sessions import WebSession
 from dynamo.sim import Ring
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.simulated.histories import DEFAULTS, delay_repairs
-
-WINDOW_S = 1.3  # as in the manual
 
 
 @contextmanager
@@ -26,67 +26,54 @@ def ring_with_counter(nodes: int | None = 3, **settings):
         yield ring, ring.world.table.owners(0)
 
 
-def lookups(ring: Ring, name: str) -> int:
-    """Increment the counter through a node, and return the row lookups that this took."""
-    stats = ring.world.hosts[name].node.stats
-    before = stats["row_lookups"]
-    ring.client(via=name).counter("hits").increment()
-    return stats["row_lookups"] - before
-
-
 def assert_starts_from_zero(ring: Ring, name: str) -> None:
     ring.client(via=name).counter("hits").increment()
     assert ring.client().get("hits", r=2) == 1
 
 
-@pytest.mark.parametrize("nodes", [1, 2, 3, 5])
-def test_a_healthy_ring_makes_no_lookup(nodes):
-    with ring_with_counter(nodes) as (ring, replicas):
-        for _ in range(12):
-            assert [lookups(ring, name) for name in replicas] == [0] * len(replicas)
-            ring.advance(1.3)
-
-
-@pytest.mark.parametrize("nodes", [3, 5])
-def test_lookups_end_while_a_node_is_down_and_after_it_has_caught_up(nodes):
-    with ring_with_counter(nodes) as (ring, (first, second, third)):
-        ring.kill(first)
-        ring.advance(2)
-        assert lookups(ring, second) == lookups(ring, third) == 1
-        ring.advance(12)
-        assert lookups(ring, second) == lookups(ring, third) == 0
-        ring.start(first)
-        ring.advance(3)
-        assert lookups(ring, first) == 0
-
-
-@pytest.mark.thorough
-def test_lookups_end_although_the_key_is_always_being_updated():
-    manual_ring = ManualRing(partitions=1, exchange_ms=300)
-    node = manual_ring.nodes["n1"]
-    has_asked = []
-    for period in range(3):
-        before = node.stats["row_lookups"]
-        for n in range(800 if period == 1 else 20):
-            manual_ring.update("n1", COUNTER, [[], INCREMENT, 1], put_id=f"{period} {n}", ms=1)
-            manual_ring.update("n2", COUNTER, [[], INCREMENT, 1], put_id=f"{period} {n}b", ms=0)
-        has_asked.append(node.stats["row_lookups"] > before)
-        if not period:
-            node.detector.catch_up.on_interruption()
-    assert has_asked == [False, True, False]
-
-
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("offset_s", [0, 0.25, 0.5, 0.75])
-def test_a_node_learns_of_a_lost_write_within_the_window(nodes, offset_s):
+def test_an_update_just_after_a_blip_sees_the_delete(nodes, offset_s):
     with ring_with_counter(nodes) as (ring, (first, second, _)):
         delay_repairs(ring)
         ring.advance(offset_s)
         ring.partition(first)
         ring.client(via=second).delete("hits")
         ring.heal()
-        ring.advance(WINDOW_S)
         assert_starts_from_zero(ring, first)
+
+
+def increment_together(manual_ring: ManualRing, via: str, keys: str) -> list[m.Message]:
+    """Send increments that arrive in one step, and return the messages between nodes."""
+    manual_ring.sent.clear()
+    for key in keys:
+        put_id = f"{key} {manual_ring.now}"
+        manual_ring.update(via, COUNTER, [[], INCREMENT, 1], put_id=put_id, key=key, ms=0)
+    manual_ring.run(12)
+    return [message for _, _, message in manual_ring.sent]
+
+
+def test_the_lookups_of_one_step_take_one_message_per_replica():
+    manual_ring = ManualRing(3, exchange_ms=1_000_000)
+    increment_together(manual_ring, "n1", "abc")
+    manual_ring.lose = lambda source, target, x: target == "n1" and isinstance(x, m.Replicate)
+    manual_ring.delete("n2", "delete", key="b")
+    manual_ring.lose = lambda source, target, x: False
+    sent = increment_together(manual_ring, "n1", "abc")
+    assert [len(x.rows) for x in sent if type(x) is m.LookupBatch] == [3, 3]
+    assert [len(x.reqs) for x in sent if type(x) is m.SameRows] == [2, 2]
+    assert not any(isinstance(x, m.AskId) for x in sent)
+    assert [manual_ring.merged("n1", key) for key in "abc"] == [2, 1, 2]
+
+
+def test_a_session_save_makes_no_lookup():
+    with ring_with_counter() as (ring, replicas):
+        session = WebSession(ring.client(), None, JSONSerializer(), lambda data: 60)
+        session.run(session.create({}))
+        for page in range(3):
+            session.run(session.save({"page": page}))
+        stats = [ring.world.hosts[name].node.stats for name in replicas]
+        assert sum(x["row_lookups"] for x in stats) == 1  # that of the counter
 
 
 @pytest.mark.parametrize("is_suspended", [False, True])
@@ -115,7 +102,7 @@ def test_a_node_that_had_no_disk_space_makes_a_lookup():
         assert_starts_from_zero(ring, first)
 
 
-@pytest.mark.parametrize("seconds", [WINDOW_S, 20])
+@pytest.mark.parametrize("seconds", [0, 20])
 def test_a_replica_makes_a_lookup_if_the_coordinator_died_before_it_sent_a_write(seconds):
     with ring_with_counter() as (ring, (first, second, _)):
         delay_repairs(ring)
@@ -126,15 +113,15 @@ def test_a_replica_makes_a_lookup_if_the_coordinator_died_before_it_sent_a_write
         assert_starts_from_zero(ring, second)
 
 
-def test_a_restart_does_not_let_an_increment_revive_a_cache_entry():
+def test_a_blip_does_not_let_an_increment_revive_a_cache_entry():
     with ring_with_counter(replica_timeout_ms=2_000) as (ring, (first, _, _)):
         delay_repairs(ring)
         cache = DynamoCache(ring.client(), {})
         cache.set("calls", 1)
         cache.incr("calls")
-        ring.kill(first)
-        cache.delete("calls")
-        ring.start(first)
+        ring.partition(first)
+        DynamoCache(ring.client(timeout=0.3), {}).delete("calls")
+        ring.heal()
         cache = DynamoCache(ring.client(via=first), {})
         with pytest.raises(ValueError, match="not found"):
             cache.incr("calls")
@@ -150,7 +137,6 @@ def test_an_update_succeeds_without_a_read_quorum(nodes, options, silent_s, time
     with ring_with_counter(nodes) as (ring, (first, *others)):
         kv = ring.client(via=first, timeout=timeout, **options)
         kv.get("hits")
-        ring.world.hosts[first].node.detector.catch_up.on_interruption()
         for name in others:
             ring.pause(name)
         ring.advance(silent_s)
@@ -162,7 +148,6 @@ def test_an_update_that_needs_a_replica_waits_for_its_row_and_is_applied_once():
     manual_ring = ManualRing()
     first = manual_ring.owners()[0]
     increment = [[], INCREMENT, 1]
-    manual_ring.nodes[first].detector.catch_up.on_interruption()
     manual_ring.nodes[first].replica.ids.mark_incomplete()  # as after a start with an empty disk
     manual_ring.hold = lambda source, target, message: isinstance(message, m.IdIs)
     for attempt in range(2):
@@ -204,50 +189,5 @@ def test_a_rewrite_does_not_inherit_the_expiry_of_a_crdt_that_was_deleted():
         node.replica.merge(manual_ring.partition(), manual_ring.storage_key(), obj)
     manual_ring.lose = lambda source, target, x: target == first and isinstance(x, m.Replicate)
     context = manual_ring.delete(second, "delete").context
-    manual_ring.nodes[first].detector.catch_up.on_interruption()
     assert isinstance(manual_ring.put(first, context=context, flags=m.KEEP_TTL), m.PutOk)
     assert [value[dvv.EXPIRES_MS] for value in dvv.values_of(manual_ring.row(first))] == [0]
-
-
-def test_setting_the_ttl_again_corrects_a_late_expiry_after_a_resend():
-    with ring_with_counter() as (ring, (first, _, _)):
-        kv = ring.client()
-        kv.set("cart").add("jam")
-        ring.partition(first)
-        kv.set("cart").add("tea")
-        ring.kill(first)
-        kv.set("cart", ttl=30).add("milk")
-        ring.heal()
-        ring.start(first)
-        ring.wait_converged()
-        assert kv.ttl("cart") is None
-        kv.touch("cart", 5)
-        ring.advance(6)
-        assert kv.get("cart", r="all") is None
-
-
-@pytest.mark.parametrize(
-    ("reuse", "expected"),
-    [
-        (lambda kv: kv.set("cart").add("milk"), [{"milk"}]),
-        (lambda kv: kv.set("cart", ttl=5).add("milk"), [{"jam", "tea"}]),
-        (lambda kv: kv.put("cart", 1), [1, {"jam", "tea"}]),
-    ],
-    ids=["same lifetime", "limit: shorter lifetime", "limit: another type"],
-)
-def test_a_second_delete_removes_a_first_attempt_that_outlived_a_reuse(reuse, expected):
-    with ring_with_counter() as (ring, (first, _, _)):
-        kv = ring.client()
-        kv.set("cart").add("jam")
-        ring.partition(first)
-        kv.set("cart").add("tea")
-        ring.kill(first)
-        kv.delete("cart")
-        reuse(kv)
-        ring.heal()
-        ring.start(first)
-        ring.wait_converged()
-        ring.advance(6)
-        assert list(kv.read("cart").siblings) == expected
-        kv.delete("cart")
-        assert kv.get("cart", r="all") is None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -374,7 +375,9 @@ def test_released_values_form_a_span():
     assert (manual_ring.listed("n1"), manual_ring.spans("n1")) == ([], 0)
     for key in DELETED:
         assert manual_ring.nodes["n1"].replica.release(
-            manual_ring.storage_key(key), manual_ring.record("n1", key), 2
+            manual_ring.storage_key(key),
+            manual_ring.record("n1", key),
+            partial(dvv.release, wall_ms=2),
         )
     assert (manual_ring.listed("n1"), manual_ring.spans("n1")) == ([], 1)
 

@@ -46,7 +46,7 @@ def test_increments_across_a_network_partition_are_merged_on_read_and_update():
     a, b, c = manual_ring.owners()
     count(manual_ring, a, "p0")
     manual_ring.isolate(a)
-    count(manual_ring, a, "p1", w=1)
+    count(manual_ring, a, "p1", w=1, ms=300)
     count(manual_ring, b, "p2")
     manual_ring.settle()
     assert len(dvv.values_of(manual_ring.row(c))) == 2
@@ -81,7 +81,7 @@ def test_increment_retried_on_another_node_counts_twice():
     """Why clients never do this (T4): only the first node knows about the first attempt."""
     manual_ring = at_work()
     a, b, _ = manual_ring.owners()
-    manual_ring.lose = lambda src, dst, message: src == a
+    manual_ring.lose = lambda src, dst, message: src == a and not isinstance(message, m.AskId)
     count(manual_ring, a, "p1")
     count(manual_ring, b, "p1", attempt=1)
     manual_ring.settle()
@@ -111,7 +111,7 @@ def test_retry_on_a_wiped_node_reports_an_unknown_outcome():
 def test_applied_update_ids_survive_a_crash():
     manual_ring = at_work()
     a, b, _ = manual_ring.owners()
-    manual_ring.lose = lambda src, dst, message: src == a
+    manual_ring.lose = lambda src, dst, message: src == a and not isinstance(message, m.AskId)
     count(manual_ring, a, "p1")
     count(manual_ring, a, "p2")
     manual_ring.kill(a)
@@ -209,7 +209,7 @@ def add(manual_ring: ManualRing, via: str, element: bytes, **options: Any) -> m.
 def test_set_add_retried_on_another_replica_yields_one_element():
     manual_ring = at_work()
     a, b, _ = manual_ring.owners()
-    manual_ring.lose = lambda src, dst, message: src == a
+    manual_ring.lose = lambda src, dst, message: src == a and not isinstance(message, m.AskId)
     assert add(manual_ring, a, b"tea", put_id="p1") is None
     assert isinstance(add(manual_ring, b, b"tea", put_id="p1", attempt=1), m.PutOk)
     manual_ring.settle()
@@ -219,7 +219,9 @@ def test_set_add_retried_on_another_replica_yields_one_element():
 def test_retried_set_add_does_not_restore_a_removed_element():
     manual_ring = at_work()
     a, b, c = manual_ring.owners()
-    manual_ring.lose = lambda src, dst, message: dst in ("client", a)
+    manual_ring.lose = lambda src, dst, message: (
+        dst in ("client", a) and type(message) is not m.IdIs
+    )
     assert add(manual_ring, a, b"tea", put_id="p1") is None
     manual_ring.heal()
     dots, context = seen_of(manual_ring, c, b"tea"), manual_ring.get(c).context
@@ -314,11 +316,11 @@ def test_crdt_value_is_kept_when_its_put_id_is_marked_superseded():
     count(manual_ring, a, "p1")
     manual_ring.isolate(c)
     count(manual_ring, a, "p2")
-    count(manual_ring, c, "p3", w=1)
+    count(manual_ring, c, "p3", w=1, ms=300)
     node = manual_ring.nodes[c]
     node.replica.ids.remember(b"p1".ljust(16, b"."), manual_ring.partition())
     node.replica.ids.remember(b"p3".ljust(16, b"."), manual_ring.partition())
-    count(manual_ring, c, "p4", w=1)
+    count(manual_ring, c, "p4", w=1, ms=300)
     manual_ring.settle()
     assert manual_ring.merged(b, r=3) == 4
 
@@ -365,7 +367,7 @@ def test_a_set_that_a_merge_took_over_the_value_limit_accepts_only_removals():
     elements = [b"%060d" % number for number in range(8)]
     manual_ring.isolate(a)
     for number, element in enumerate(elements):
-        response = add(manual_ring, (a, b)[number % 2], element, put_id=f"p{number}", w=1)
+        response = add(manual_ring, (a, b)[number % 2], element, put_id=f"p{number}", w=1, ms=300)
         assert isinstance(response, m.PutOk)
     manual_ring.settle()
     assert add(manual_ring, a, b"more", put_id="add").code == m.TOO_LARGE
@@ -403,7 +405,7 @@ def test_delayed_first_attempt_is_applied_on_a_newly_started_ring():
     manual_ring.run(1000)
     a = manual_ring.owners()[0]
     message = m.Put(
-        1,
+        1_000,
         3000,
         manual_ring.full(),
         1,
@@ -418,9 +420,11 @@ def test_delayed_first_attempt_is_applied_on_a_newly_started_ring():
         0,
         msgspec.msgpack.encode([COUNTER, [BY_ONE]]),
     )
-    manual_ring.nodes[a].step(
+    outbox = manual_ring.nodes[a].step(
         manual_ring.now, [(b"client", message, manual_ring.now - 300)], 1_000_000 + manual_ring.now
     )
+    manual_ring.flying += [(a, name, lookup) for name, lookup in outbox]
+    manual_ring.run(6)
     assert manual_ring.merged(a) == 1
     again = msgspec.structs.replace(message, attempt=1)
     manual_ring.nodes[a].step(

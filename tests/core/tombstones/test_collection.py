@@ -12,10 +12,12 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, DUE, OBJECTS
 from dynamo.core.rebalancing.row_handover import SCAN_MS
+from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.storage.memory import MemoryStore
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.manual.hints import spare_of
+from tests.support.rings.manual.ring_changes import done
 from tests.support.rings.manual.tombstones import collecting_ring, delete, rows
 
 QUIET_MS = 310  # with the deadlines below
@@ -335,3 +337,51 @@ def test_backup_older_than_all_collections_does_not_sync_before_learning_of_them
     manual_ring.run(250)
     manual_ring.settle()
     assert [manual_ring.read(name) for name in manual_ring.owners()] == [[], [], []]
+
+
+# --- last write wins ------------------------------------------------------------------------------
+
+
+def set_conflicts(manual_ring: ManualRing, mode: str) -> None:
+    done(manual_ring, "n1", "bucket", bucket=b"default".hex(), set={"conflicts": mode})
+    manual_ring.run(300)
+
+
+def store_siblings(manual_ring: ManualRing, **last_write) -> None:
+    """Store a value, and a later write that has not seen it."""
+    first, second, _ = manual_ring.owners()
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Replicate)
+    manual_ring.put(first, "older", w=1, ms=3)
+    manual_ring.put(second, "last", w=1, ms=3, **last_write)
+    manual_ring.settle()
+    assert len(dvv.values_of(manual_ring.row(first))) == 2
+
+
+@pytest.mark.parametrize("last_write", [{"flags": m.DELETE}, {"ttl_ms": 100}], ids=str)
+@pytest.mark.parametrize("is_set_before", [True, False])
+def test_under_last_write_wins_older_siblings_are_purged_with_the_last_write(
+    last_write, is_set_before
+):
+    manual_ring = collecting_ring()
+    if is_set_before:
+        set_conflicts(manual_ring, "newest")
+    store_siblings(manual_ring, **last_write)
+    if not is_set_before:
+        assert not is_collected(manual_ring)
+        set_conflicts(manual_ring, "newest")
+    assert is_collected(manual_ring, 12 * QUIET_MS)
+    assert not any(list(store.scan(DUE)) for store in manual_ring.stores.values())
+
+
+def test_an_older_sibling_is_kept_while_one_replica_keeps_siblings(monkeypatch):
+    manual_ring = collecting_ring()
+    store_siblings(manual_ring, flags=m.DELETE)
+    cluster = manual_ring.nodes[manual_ring.owners()[-1]].cluster
+    monkeypatch.setattr(cluster, "properties", {})  # it never learns of the change
+    set_conflicts(manual_ring, "newest")
+    assert not is_collected(manual_ring, 12 * QUIET_MS)
+    monkeypatch.undo()
+    set_conflicts(manual_ring, "siblings")
+    assert not is_collected(manual_ring)
+    assert manual_ring.read("n1", r=3) == ["older"]
+    assert not any(list(store.scan(DUE)) for store in manual_ring.stores.values())

@@ -127,6 +127,27 @@ def _resume(ring: Ring, name: str) -> None:
     ring.advance(2)
 
 
+def pass_only_lookups(ring: Ring, name: str) -> Callable[[], None]:
+    """Cut a node off from its peers, except for its lookups, so that it still stores updates."""
+    transmit, lookups = ring.world._transmit, m.AskId | m.LookupBatch
+
+    def filtered(source, boot, sent_ms, target, messages, again):
+        if {source, target} <= {*ring.nodes} and name in (source, target):
+            kinds = lookups if source == name else m.IdIs | m.SameRows
+            messages = [x for x in messages if isinstance(x, kinds)]
+        if messages:
+            transmit(source, boot, sent_ms, target, messages, again)
+
+    ring.world._transmit = filtered
+    ring.reconnect = lambda: setattr(ring.world, "_transmit", transmit)
+    return ring.reconnect
+
+
+def _reconnect(ring: Ring, name: str) -> None:
+    ring.reconnect()
+    ring.advance(2)
+
+
 def _heal(ring: Ring, name: str) -> None:
     ring.heal()
     ring.advance(2)
@@ -159,9 +180,10 @@ OUTAGES = {
     "empty disk": Outage(Ring.wipe, _start),
     "long outage": Outage(_outlast_hint_window, _start_without_hints),
     "long isolation": Outage(_isolate_until_down, _heal),
+    "blip": Outage(Ring.partition, lambda ring, name: ring.heal()),
     # In these two, the primary stores the first attempt of a call that its client then resends.
-    "short isolation": Outage(Ring.partition, _heal),
-    "lasting isolation": Outage(Ring.partition, lambda ring, name: ring.advance(10)),
+    "short isolation": Outage(pass_only_lookups, _reconnect),
+    "lasting isolation": Outage(pass_only_lookups, lambda ring, name: ring.advance(10)),
 }
 
 
