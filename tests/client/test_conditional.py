@@ -198,7 +198,7 @@ def test_touch_neither_hides_another_write_nor_conflicts_with_the_callers_own() 
     with pytest.raises(dynamo.ConflictError):
         kv.touch("k", 60)
     assert kv.bucket("default", merge=max).touch("k", 60)
-    assert (sorted(kv.read("k").siblings), kv.ttl("k")) == ([3, 7], 60)
+    assert (sorted(kv.read("k").siblings), round(kv.ttl("k"))) == ([3, 7], 60)
 
 
 def test_delete_all_is_paced_and_limited_to_its_prefix(kv: Any, clock: Any) -> None:

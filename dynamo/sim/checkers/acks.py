@@ -32,6 +32,7 @@ from dynamo.core.quorum.sites import NodePredicate
 from dynamo.core.values import dvv
 from dynamo.core.values.context import peek
 from dynamo.core.values.records import CHECKSUM_BYTES
+from dynamo.core.values.touches import ACTOR_PREFIX
 from dynamo.sim.checkers.disks import DotChecker, clock_of
 from dynamo.sim.checkers.history import Acknowledged
 from dynamo.sim.checkers.oracle import OK, Write
@@ -61,6 +62,7 @@ class AckChecker:
         self._plain: dict[bytes, dict[Write, tuple[m.Put, int]]] = {}
         self._dots: DotChecker | None = None  # the checker that knows each put's dots
         self._collected: dict[tuple[bytes, bytes], int] = {}  # (key, actor) -> last purged dot
+        self._touches: dict[bytes, list[tuple[bytes, int]]] = {}  # put id -> what shows the touch
 
     def note_received(self, sender: str, host: Host, put: m.Put) -> None:
         """Count a put that a node has accepted, and check that its id is still remembered (I41)."""
@@ -138,6 +140,9 @@ class AckChecker:
             return
         world = self._world
         write, put, before = self._puts[client, message.req]
+        if put.flags & m.TOUCH and not message.stamp_ms and not self._dots_of(put.put_id):
+            versions = peek(message.context).items()
+            self._touches[put.put_id] = [x for x in versions if x[0].startswith(ACTOR_PREFIX)]
         alias, node = node, world.clones.names.get(node, node)
         if world.network.site_of(node) in world.oracle.isolated_sites and message.acked:
             node = message.acked[0]  # once it knows of the removal, it forwards to another site
@@ -304,4 +309,4 @@ class AckChecker:
     def _dots_of(self, put_id: bytes) -> Iterable[tuple[bytes, int]]:
         if self._dots is None:
             self._dots = next(x for x in self._world.judges if isinstance(x, DotChecker))
-        return self._dots.of(put_id)
+        return self._dots.of(put_id) or self._touches.get(put_id, ())

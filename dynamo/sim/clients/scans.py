@@ -16,12 +16,14 @@ from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import groups
 from dynamo.core.cluster import ring
-from dynamo.sim.checkers import crdts, edits
+from dynamo.sim.checkers import crdts, edits, sequences
 from dynamo.sim.clients.call_contexts import SimulatedBucket, SimulatedCalls, StrictReadCalls
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.clients.workload import Lane, SimClient
 
 OPTIONS = Options()
+
+OPAQUE_PREFIXES = crdts.PREFIX, edits.PREFIX, sequences.PREFIX, REPEATS_PREFIX
 
 
 def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
@@ -43,7 +45,7 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
             yield from fetch(walk)
             while (item := walk.take()) is not None:
                 scanned.append(item.full)
-                if item.full.startswith((crdts.PREFIX, edits.PREFIX, REPEATS_PREFIX)):
+                if item.full.startswith(OPAQUE_PREFIXES):
                     continue
                 uids = oracle.payloads(
                     item.full, item.response.values, f"to a scan by {client.name}"
