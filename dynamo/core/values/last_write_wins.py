@@ -19,7 +19,7 @@ writes. It can hide them temporarily, but is dropped as a duplicate when replica
 A delete from `delete_all` removes only the version that its scan read. Its tombstone takes that
 version's timestamp, so that any later write wins, even one that the coordinator has not received.
 
-An expiry change competes with the timestamp of the write whose payload it keeps (see `rewrites`).
+A touched value competes with the time at which it was written (see `touches` and `rewrites`).
 So does a delete from `delete_all` that has read it, if the coordinator still holds that version.
 
 If the last write is a CRDT value, all CRDT siblings are returned.

@@ -198,7 +198,7 @@ def _touch_and_delete(client: SimClient, key: bytes) -> Steps[None]:
             return
         first, *_, last = call.reads[key]
         touch, has_siblings = call.writes[-1], bool(call.ops[-1].response.values)
-        call.verb = "delete"
+        call.verb, call.is_automatic = "delete", True
         with suppress(ConflictError):  # it has left a value, which may be the touched one
             yield from call.run(operations.delete(call.calls, key, AUTO, WriteArgs()))
     except DynamoError:

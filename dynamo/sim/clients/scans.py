@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from dataclasses import replace
+from itertools import filterfalse
 
 from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.scan import ScanWalk
@@ -22,7 +23,6 @@ from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.clients.workload import Lane, SimClient
 
 OPTIONS = Options()
-
 OPAQUE_PREFIXES = crdts.PREFIX, edits.PREFIX, sequences.PREFIX, REPEATS_PREFIX
 
 
@@ -32,7 +32,8 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
     partitions = world.config.partitions
 
     began_ms = world.now_ms
-    keys = oracle.keys()
+    # The oracle does not know when the key of a sequence expires.
+    keys = filterfalse(lambda key: key.startswith(sequences.PREFIX), oracle.keys())
     due = [key for key in keys if groups.matches(key, prefix) and oracle.of(key).strict]
     profile = replace(client.profile, timeout_ms=timeout_ms, tries=OPTIONS.tries)
     is_default = profile.always_available or profile.via  # the default R must not degrade
