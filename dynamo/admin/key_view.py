@@ -19,6 +19,7 @@ from dynamo.client.formatting import join_words, plural, time_text
 from dynamo.core.base import reports
 from dynamo.core.values import dvv
 from dynamo.core.values.crdt import CRDT_TAG
+from dynamo.core.values.touches import ACTOR_PREFIX
 from dynamo.core.values.visible import visible_values
 
 NAMED_MAX = 4  # siblings that are described individually
@@ -222,7 +223,9 @@ def _objects(reply: reports.Key) -> Iterator[reports.StoredObject]:
 
 
 def _clock(obj: reports.StoredObject) -> dict[str, int]:
-    return {entry["actor"]: entry["n"] for entry in obj["entries"]}
+    """The version vector, without the actor of touches, which no node owns."""
+    entries = [x for x in obj["entries"] if not x["actor"].startswith(ACTOR_PREFIX.hex())]
+    return {entry["actor"]: entry["n"] for entry in entries}
 
 
 def _live(obj: reports.StoredObject) -> dict[Dot, reports.Value]:
@@ -293,8 +296,8 @@ def _coordinators(replies: KeyReplies, names: list[str]) -> dict[str, str]:
     actors: dict[str, None] = {}
     for name, reply in replies.items():
         for obj in _objects(reply):
+            actors |= dict.fromkeys(_clock(obj))
             for entry in obj["entries"]:
-                actors[entry["actor"]] = None
                 if entry["minted_here"]:
                     coordinators[entry["actor"]] = name
     silent = [name for name in names if name not in replies]

@@ -132,6 +132,7 @@ class Member(NamedTuple):
     host: str
     release: str | None = None
     start_problem: str = ""
+    prevents_downgrade: bool = False
 
 
 @dataclass(frozen=True)

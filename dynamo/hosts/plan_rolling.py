@@ -69,6 +69,21 @@ def check_wheel(goal: Goal) -> None:
         )
 
 
+def check_formats(goal: Goal, ring: RingView | None) -> None:
+    """Reject a downgrade if any member has data that the previous release cannot read.
+
+    The members that are not selected count too, because they would replicate that data.
+    """
+    names = [name for name, x in (ring.members.items() if ring else ()) if x.prevents_downgrade]
+    if names and not refuses_old_nodes(goal.release):
+        raise HostRefused(
+            f"nothing was changed, because {goal.release} cannot read the storage format of "
+            f"{join_words(names)}",
+            hint="See `dynamo docs upgrade-notes#conditions-for-a-downgrade`",
+            code="old_version",
+        )
+
+
 def check_running_releases(goal: Goal, ring: RingView | None, names: Sequence[str]) -> None:
     """Reject the installation of a wheel for these nodes if a member runs an old release."""
     old = [

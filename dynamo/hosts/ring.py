@@ -53,10 +53,11 @@ class Ring:
         survey, transport = survey_any_release(self._connection), self._connection.transport
         members = {}
         for name, address in survey.ring.nodes.items():
-            problem = (
-                survey.replies[name].get("start_problem", "") if name in survey.replies else ""
-            )
-            members[name] = Member(address.host, survey.version(name), problem)
+            if (status := survey.replies.get(name)) is None:
+                members[name] = Member(address.host, survey.version(name))
+                continue
+            problem, is_final = status.get("start_problem", ""), status.get("prevents_downgrade")
+            members[name] = Member(address.host, survey.version(name), problem, bool(is_final))
         ring_id = transport.key.ring if transport.key else ""
         tag = transport.pin.tag if transport.pin else b""
         return RingView(SecretIdentity(ring_id, tag), members, _fixed_settings(survey))

@@ -40,6 +40,7 @@ def roll(run: Run, names: Sequence[str], options: RollingOptions) -> None:
     ring = _first_view(run, names)
     selected = plan_rolling.select_hosts(names, ring)
     if options.wheel:
+        plan_rolling.check_formats(goal, ring)
         plan_rolling.check_running_releases(goal, ring, [*chain(*selected.values())])
     unlocked = _lock(run, selected, ring)
     # The commands of an interrupted run have ended meanwhile.

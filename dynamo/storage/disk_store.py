@@ -91,9 +91,9 @@ class DiskStore(ABC):
     __slots__ = (
         "_ballast", "_buffer", "_cache_bytes", "_disk_loader", "_displacement", "_failure",
         "_log_truncated", "_losses", "_open", "_owner", "_path", "_position", "_repaired",
-        "_reserve", "_run", "_running", "_syncer", "_syncs", "durability", "fresh", "loader",
-        "lost_log", "may_have_lost_unsynced", "obsolete", "prefetched", "read_speed", "readers",
-        "slow_syncs", "unclean", "undeleted",
+        "_reserve", "_run", "_running", "_syncer", "_syncs", "durability", "fresh",
+        "is_format_raised", "loader", "lost_log", "may_have_lost_unsynced", "obsolete",
+        "prefetched", "read_speed", "readers", "slow_syncs", "unclean", "undeleted",
     )  # fmt: skip
 
     engine: str
@@ -285,8 +285,9 @@ class DiskStore(ABC):
         self.undeleted = run.undeleted
         rows = {RUN_KEY: run.row(clean=False, pending=run.flags_pending)}
         stored = self.get(spaces.META, IDENTITY_KEY[1:])
-        identity = identity_row(*self._owner, BASE_FORMAT if created else current_format(stored))
-        if stored != identity:
+        format_number = BASE_FORMAT if created else current_format(stored)
+        self.is_format_raised = format_number == FORMAT
+        if stored != (identity := identity_row(*self._owner, format_number)):
             rows[IDENTITY_KEY] = identity
         self._persist("a write", lambda: self._apply((), rows, sync=True))
         run.begin()
@@ -557,6 +558,7 @@ class DiskStore(ABC):
 
     def raise_format(self) -> None:
         self.put(spaces.META, IDENTITY_KEY[1:], identity_row(*self._owner, FORMAT))
+        self.is_format_raised = True
 
     def has_free_space(self) -> bool:
         return self._reserve.has_space(self._has_room)

@@ -54,6 +54,7 @@ class MemoryStore:
     durability = "memory"
     engine = "memory"
     has_range_tombstones = False
+    is_format_raised = False
     slow_syncs = False
     slow_reads = False
     loader: Loader | None = None
@@ -231,7 +232,7 @@ class MemoryStore:
         return False
 
     def raise_format(self) -> None:
-        """Do nothing, because no other process reads this store."""
+        self.is_format_raised = True
 
     def has_free_space(self) -> bool:
         return not (self.disk_full or self.disk_exhausted)

@@ -6,13 +6,16 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import dynamo
+from dynamo.admin.connection import AdminConnection
 from dynamo.embedded import processes
+from dynamo.hosts.ring import Ring
 from tests.support import ROOT
 from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, environment
 from tests.support.rings.processes.modify_load import Load
@@ -167,6 +170,10 @@ def test_a_touch_in_place_needs_every_member_and_then_prevents_a_downgrade(
         ring.stop(name)
         ring.start(name)
 
+    def prevents_downgrade() -> bool:
+        with closing(AdminConnection(ring.url, 10)) as connection:
+            return any(x.prevents_downgrade for x in Ring(connection).view().members.values())
+
     def touch(ttl: int) -> bool:
         """Return whether the value has kept its dot, so that an earlier read still covers it."""
         kv.put("k", "old", w="all")
@@ -185,7 +192,9 @@ def test_a_touch_in_place_needs_every_member_and_then_prevents_a_downgrade(
         for name in ("n2", "n3"):
             restart(name, ROOT)
         ring.wait_converged(timeout=60)
+        assert not prevents_downgrade()
         until(lambda: touch(900))
+        assert prevents_downgrade()
         with pytest.raises(dynamo.DynamoError, match="format 4"):
             restart("n3", old)
         monkeypatch.setattr(processes, "_environment", lambda: environment(ROOT))

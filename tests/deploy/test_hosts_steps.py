@@ -68,6 +68,7 @@ class LoggingFakeRing:
         self.id = ""
         self.valid_keys: list[bytes] = []
         self.releases = dict.fromkeys(HOSTS, "0.10.0")
+        self.with_new_format: set[str] = set()
 
     def log(self, call: str) -> None:
         with open(self._workstation.folder / "calls", "a") as calls:
@@ -80,7 +81,9 @@ class LoggingFakeRing:
             raise ConnectionFailed("no node reachable", {})
         members = {
             name: Member(
-                host, self._release(name) if self._workstation.unit(name).exists() else None
+                host,
+                self._release(name) if self._workstation.unit(name).exists() else None,
+                prevents_downgrade=name in self.with_new_format,
             )
             for name, host in HOSTS.items()
         }
@@ -432,6 +435,14 @@ def test_a_failed_step_is_continued_although_another_member_has_gone_down(runnin
 def test_a_wheel_of_an_old_release_is_refused(running, action):
     wheel = write_wheel(running.folder, "0.9.0", "code of 0.9.0")
     assert refusal(running, f"{action} {wheel} {SKIP_ALL}")["code"] == "old_version"
+
+
+def test_no_host_is_downgraded_if_any_member_has_the_new_storage_format(running):
+    running.ring.releases = dict.fromkeys(HOSTS, "1.0")
+    running.ring.with_new_format = {"n3"}
+    assert refusal(running, f"downgrade {running.old} n1 {SKIP_ALL}")["code"] == "old_version"
+    assert "storage format of n3" in running.error
+    assert running.run(f"upgrade {running.new} n1 {SKIP_ALL}") == FIRST[:3]
 
 
 def test_a_host_that_was_upgraded_beside_old_nodes_can_only_be_downgraded(running):

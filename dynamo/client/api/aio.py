@@ -215,9 +215,8 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
     ) -> bool:
         """Make a key expire `ttl` from now, or never if None. Returns False if it has no value.
 
-        This writes a new version of the value, which can survive a concurrent delete during
-        failures, except under last write wins. Siblings are merged, or raise ConflictError if there
-        is no merge function.
+        A concurrent put or delete still replaces the value. Siblings all get the new expiry, or
+        raise ConflictError if there is no merge function.
         """
         options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
         return await self._driver.run(conditional.touch(self._calls, key, options))

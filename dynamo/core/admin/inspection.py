@@ -192,6 +192,7 @@ class Inspection:
             "wall_ms": self._detector.wall_ms,
             "durability": self._store.durability,
             "engine": self._store.engine,
+            "prevents_downgrade": self._store.is_format_raised,
             "ring": {
                 "version": self._table.version,
                 "partitions": self._table.partitions,

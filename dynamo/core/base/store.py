@@ -41,6 +41,7 @@ class Store(Protocol):
 
     durability: str
     engine: str
+    is_format_raised: bool  # see `raise_format`
     has_range_tombstones: bool  # the cost of `delete_range` does not depend on the number of rows
     # Two flags that are determined on opening and fixed for the run. After a crash before the first
     # commit with rows, both are reported again, because that commit persists the node's response to

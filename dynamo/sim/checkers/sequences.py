@@ -17,12 +17,11 @@ from dynamo.sim.checkers.crdts import shown
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import Write
 from dynamo.sim.checkers.world_view import WorldView
-from dynamo.sim.failures.faults import YEAR_MS
 from dynamo.sim.hardware.machine import Host
 
 PREFIX = ring.full_key(b"sequence", b"")
 # No clock jumps far enough to confuse two of these.
-SHORT_TTL_MS, LONG_TTL_MS = 150, 100 * YEAR_MS
+SHORT_TTL_MS, LONG_TTL_MS = 150, 100 * 365 * 86_400_000
 TTLS_MS = (0, SHORT_TTL_MS, LONG_TTL_MS, 2 * LONG_TTL_MS)
 
 
