@@ -64,6 +64,7 @@ class NodeVersion:
     has: list[Value] = field(default_factory=list)
     lacks: list[Value] = field(default_factory=list)
     superseded: int = 0
+    lacks_touch: bool = False
     position: int = 0  # in the preference list, from 1; 0 if the node is not a replica
     site: str = ""  # only in a ring with several sites
 
@@ -74,7 +75,8 @@ class NodeVersion:
     @property
     def current(self) -> bool:
         """Whether the node has exactly the current values."""
-        return self.responded and not (self.lacks or self.superseded or self.corrupt)
+        is_behind = self.lacks or self.superseded or self.lacks_touch
+        return self.responded and not (is_behind or self.corrupt)
 
 
 @dataclass
@@ -332,6 +334,11 @@ def _node_version(
     live = _live(obj) if obj else {}
     for value in values:
         (version.has if any(dot in live for dot in value.dots) else version.lacks).append(value)
+    version.lacks_touch = any(
+        live[dot]["stamp_ms"] < value.stamp_ms
+        for value in version.has
+        if (dot := value.dots[0]) in live
+    )
     current = {value.put_id for value in values}
     version.superseded = len(
         {value["put_id"] for value in live.values() if value["put_id"] not in current}
@@ -409,6 +416,8 @@ def _describe_staleness(view: KeyView, version: NodeVersion) -> str:
         return "did not respond"
     if version.corrupt:
         return "has quarantined a corrupt record"
+    if not (version.lacks or version.superseded):
+        return "has not received the latest expiry"
     if not version.lacks:
         return f"still shows {plural(version.superseded, 'superseded value')}"
     if not version.clock:

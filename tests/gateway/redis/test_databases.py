@@ -62,7 +62,7 @@ def test_other_types_are_not_strings_but_can_expire_and_be_deleted(redis, kv):
         ("GET k", b"2", [b"2", b"1"]),
         ("SET k 5", "OK", [b"5"]),
         ("INCR k", 3, [b"3"]),
-        ("EXPIRE k 1000", 1, [b"2"]),
+        ("EXPIRE k 1000", 1, [b"2", b"1"]),
         ("GETDEL k", b"2", []),
     ],
 )

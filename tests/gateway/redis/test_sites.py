@@ -191,3 +191,17 @@ def test_a_listener_keeps_its_sessions_and_logouts_when_a_site_is_added():
                 ring.wait_converged(90)
                 assert [x("MGET", "ada", "bob") for x in (eu, us)] == [[None, b"in"]] * 2
             assert "--redis-allow-nx" in eu("SET", "eve", "in", "NX").text
+
+
+@pytest.mark.parametrize("change", EXPIRY_CHANGES)
+def test_an_expiry_change_does_not_undo_a_logout_in_a_bucket_that_keeps_siblings(change):
+    with Ring(sites={"eu": 1, "us": 1}, **SMALL) as ring:
+        eu, us = SimulatedGateway(ring, site="eu"), SimulatedGateway(ring, site="us")
+        assert eu("SET k ada EX 600") == "OK"
+        ring.wait_converged()
+        ring.cut_off("us")
+        assert eu("DEL k") == 1
+        assert us(change)
+        ring.heal()
+        ring.wait_converged()
+        assert [eu("GET k"), us("GET k")] == [None, None]
