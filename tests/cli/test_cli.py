@@ -52,6 +52,7 @@ from dynamo.client.formatting import (
 from dynamo.client.parsing import parse_key
 from dynamo.core.cluster.ring import Member, OwnershipTable, full_key
 from dynamo.core.values.crdt import CRDT_TAG
+from dynamo.core.values.touches import ACTOR_PREFIX
 from dynamo.net.addresses import Address
 from dynamo.server.config import ConfigError
 from dynamo.sim.runs.profiles import PROFILES
@@ -723,6 +724,15 @@ def test_replica_sync_age_is_that_of_the_least_recently_synced_pair() -> None:
     seen = view(*(key_reply(name, equal_ms=ages) for name, ages in ages_ms.items()))
     assert seen.equal_ms == 5_000  # n2 and n3; n1 and n3 have synced more recently
     assert view(key_reply("n1", equal_ms=ages_ms["n1"])).equal_ms is None  # nothing known of n2, n3
+
+
+def test_explain_reports_a_replica_that_lacks_a_touch() -> None:
+    touched = value(1, "p1", stamp_ms=NOW_MS, expires_ms=NOW_MS + 9_000)
+    touch_actor = (ACTOR_PREFIX + bytes(6)).hex()
+    old, new = obj(entry(A, 1, value(1, "p1"))), obj(entry(touch_actor, 7), entry(A, 1, touched))
+    seen = view(key_reply("n1", new), key_reply("n2", new), key_reply("n3", old))
+    assert key_view.headline(seen) == "1 value; n3 has not received the latest expiry"
+    assert (seen.values[0].expires_ms, seen.versions[0].clock) == (NOW_MS + 9_000, {A: 1})
 
 
 def test_explain_reports_a_stale_replica_and_its_hint() -> None:

@@ -2,7 +2,7 @@
 
 The index is known to be complete only if the previous run maintained it, and the store has not been
 restored, repaired or converted since. Each run therefore records its boot number, and the
-partitions that are still incomplete. All become incomplete if a bucket changes its conflict mode.
+partitions that are still incomplete. So are those of a bucket that changes its conflict mode.
 
 An incomplete partition is checked in two passes. The first adds the entries that rows lack. The
 second removes the entries that lack a row, and reads only the rows of entries that the first has
@@ -74,12 +74,17 @@ class ExpiryRebuilder:
         """Index the rows again if a bucket has changed to or from last write wins."""
         self._properties = dict(self._cluster.properties)
         names = sorted(name for name, x in self._properties.items() if x.conflicts == NEWEST)
-        if names != [*self._index.last_write_wins]:
+        if changed := self._index.last_write_wins.keys() ^ names:
             self._use_buckets(names)
             self._store.put(META, LAST_WRITE_WINS, " ".join(names).encode())
-            if not self._replica.empty:
-                self._index.lose(range(self._config.partitions))
-                self._save()
+            partitions = range(self._config.partitions)
+            self._index.lose(x for x in partitions if self._may_have_rows(x, changed))
+            self._save()
+
+    def _may_have_rows(self, partition: int, buckets: set[str]) -> bool:
+        if (summary := self._replica.trees.buckets(partition)) is None:
+            return True
+        return any(summary.rows(ring.full_key(bytes.fromhex(x), b"")) != 0 for x in buckets)
 
     def _state(self) -> tuple[int, int]:
         return self._replica.identity.boot, len(self._index.incomplete)

@@ -50,6 +50,7 @@ from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.core.tombstones.returned_nodes import COMPARED_ALL
 from dynamo.core.tombstones.returning import ReturnCheck
 from dynamo.core.values import dvv
+from dynamo.core.values.touches import is_extension
 
 ALL = "all "
 PAGE_ROWS = 5_000
@@ -215,9 +216,10 @@ class QuarantinedKeys:
         visible = self._visibility.values_for_key(full, self._clock(storage_key))
         listed = {value[dvv.PUT_ID] for value in values}
         shown = [value for value in visible if value[dvv.PUT_ID] in listed]
+        has_delete = any(x[dvv.FLAGS] & dvv.TOMBSTONE and not is_extension(x) for x in values)
         return {
             "key": full.hex(),
-            "deleted": not shown or any(value[dvv.FLAGS] & dvv.TOMBSTONE for value in values),
+            "deleted": has_delete or not shown,
             "values": [
                 (b64encode(value[dvv.PAYLOAD]).decode("ascii"), value[dvv.EXPIRES_MS])
                 for value in shown

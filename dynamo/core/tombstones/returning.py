@@ -59,6 +59,7 @@ from dynamo.core.tombstones.returned_nodes import (
 )
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
+from dynamo.core.values.touches import is_extension
 
 # A key costs a replica about 20 µs, which delays its clients. 10,000 keys/s take 20% of its time.
 PAGE_ROWS, PAUSE_MS = 200, 20
@@ -449,7 +450,8 @@ class ReturnCheck:
         return difference is not None and difference.kind != DORMANT
 
     def _difference(self, page: _Page, storage_key: bytes, clock: dvv.Clock) -> Difference | None:
-        lacking = [x for x in dvv.values_of(clock) if x[dvv.PUT_ID] not in page.covered]
+        writes = [value for value in dvv.values_of(clock) if not is_extension(value)]
+        lacking = [value for value in writes if value[dvv.PUT_ID] not in page.covered]
         ids = [value[dvv.PUT_ID] for value in lacking]
         is_recent = any(written_ms(value) >= self._since_ms for value in lacking)
         has_value = not all(is_dead(value, self._turn.wall_ms) for value in lacking)

@@ -77,20 +77,32 @@ def may_have_tags(clock: dvv.Clock) -> bool:
     return False
 
 
-def values_to_keep(clock: dvv.Clock, wall_ms: int, keeps_deletes: bool) -> dvv.Context:
-    """The dots of the latest dead values that have recent tags, which a put must not supersede."""
-    kept = []
-    for actor, n, values in clock:
-        if not values:
-            continue
-        _, flags, stamp_ms, expires_ms, _ = values[0]
+def values_to_keep(clock: dvv.Clock, wall_ms: int, keeps_deletes: bool) -> list[dvv.Entry]:
+    """The latest entries that end in a dead value with recent tags, which a put must leave."""
+
+    def has_tags(value: dvv.Value) -> bool:
+        _, flags, _, expires_ms, _ = value
         is_expired = flags & dvv.CRDT and (flags & dvv.RELEASED or 0 < expires_ms <= wall_ms)
-        if is_expired or (keeps_deletes and flags & dvv.TOMBSTONE):
-            context = context_in(values[0])
-            context.forget_old_tags(wall_ms)
-            if context.resent:
-                kept.append((stamp_ms, actor, n))
-    return {actor: n for _, actor, n in sorted(kept)[-KEPT_VALUES_MAX:]}
+        if not (is_expired or (keeps_deletes and flags & dvv.TOMBSTONE)):
+            return False
+        context = context_in(value)
+        context.forget_old_tags(wall_ms)
+        return bool(context.resent)
+
+    kept = [(actor, n, values[:1]) for actor, n, values in clock if values and has_tags(values[0])]
+    return sorted(kept, key=lambda entry: entry[dvv.VALUES][0][dvv.STAMP_MS])[-KEPT_VALUES_MAX:]
+
+
+def beside(
+    kept: list[dvv.Entry], context: dvv.Context, value: dvv.Value
+) -> tuple[dvv.Context, dvv.Value]:
+    """Make a put leave these entries, but still win against them under last write wins."""
+    put_id, flags, stamp_ms, expires_ms, payload = value
+    context = dict(context)
+    for actor, n, (dead,) in kept:
+        context[actor] = min(context.get(actor, 0), n - 1)
+        stamp_ms = max(stamp_ms, dead[dvv.STAMP_MS] + 1)
+    return {x: n for x, n in context.items() if n}, (put_id, flags, stamp_ms, expires_ms, payload)
 
 
 # --- dropping first attempts ----------------------------------------------------------------------

@@ -46,7 +46,7 @@ def touch(clock: dvv.Clock, visible: list[dvv.Value], change: dvv.Value) -> dvv.
     extensions = []
     if states := [x for x in visible if x[dvv.FLAGS] & dvv.CRDT]:
         put_id = actor[-8:] + revision.to_bytes(8)
-        payload = _EXTENSION_TAG + expires_ms.to_bytes(8)
+        payload = _EXTENSION_TAG + expires_ms.to_bytes(8, signed=True)
         extension = put_id, _EXTENSION, dvv.written_ms(states[0]), 0, payload
         extensions.append(_touched(extension, revision, 0, 0))
     changed = [(owner, n, [*map(touched, values)]) for owner, n, values in clock]
@@ -101,4 +101,4 @@ def is_extension(value: dvv.Value) -> bool:
 
 def extended_expiry_ms(extension: dvv.Value) -> int:
     """The expiry in an extension, or 0 for none."""
-    return int.from_bytes(extension[dvv.PAYLOAD])
+    return int.from_bytes(extension[dvv.PAYLOAD][1:], signed=True)
