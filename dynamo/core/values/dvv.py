@@ -42,7 +42,9 @@ Sources: Preguiça et al. 2012; Almeida et al., DAIS 2014 (sync, discard, update
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import reduce
 from itertools import pairwise
+from operator import itemgetter, or_
 from typing import Annotated, Any, Final, Protocol
 
 import msgspec
@@ -93,6 +95,7 @@ SEQUENCE_MAX = (1 << SEQUENCE_BITS) - 1
 ACTOR_BYTES = 12
 COUNTER_MAX = 1 << 62
 
+_flags_of = itemgetter(FLAGS)
 encode = msgspec.msgpack.Encoder().encode
 _Actor: Any = Annotated[bytes, msgspec.Meta(min_length=ACTOR_BYTES, max_length=ACTOR_BYTES)]
 _Counter: Any = Annotated[int, msgspec.Meta(ge=1, le=COUNTER_MAX)]
@@ -186,11 +189,16 @@ def revision(value: Value) -> int:
 
 def has_new_form(clock: Clock) -> bool:
     """Whether a value has a form that 0.10.0 does not prefer, so its replicas could not agree."""
-    for _, _, values in clock:
-        for _, flags, _, _, payload in values:
-            if flags & TOUCHED or (flags & RELEASED and payload):
-                return True
-    return False
+    values = values_of(clock)
+    flags = all_flags(values)
+    if not flags & RELEASED:
+        return flags & TOUCHED != 0
+    return any(x[FLAGS] & TOUCHED or (x[FLAGS] & RELEASED and x[PAYLOAD]) for x in values)
+
+
+def all_flags(values: list[Value]) -> int:
+    """The flags that any of these values has."""
+    return reduce(or_, map(_flags_of, values), 0)
 
 
 def end_ms(value: Value) -> int:

@@ -62,18 +62,18 @@ def tags_of(*values: dvv.Value) -> bytes:
 
 def tombstone_payload(clock: dvv.Clock, context: dvv.Context) -> bytes:
     """The payload of a delete with this context."""
-    if not may_have_tags(clock):
+    states = [x for x in dvv.values_of(clock) if x[dvv.PAYLOAD][:1] == crdt.CRDT_TAG]
+    if not states:  # an earlier tombstone counts as one
         return b""
     surviving = dvv.values_of(dvv.discard(clock, context))
-    return tags_of(*[x for x in dvv.values_of(clock) if x not in surviving])
+    return tags_of(*[x for x in states if x not in surviving])
 
 
 def may_have_tags(clock: dvv.Clock) -> bool:
-    """Whether the payload of any value is a state."""
-    for _, _, values in clock:
-        for value in values:
-            if value[dvv.PAYLOAD].startswith(crdt.CRDT_TAG):
-                return True
+    """A quick test of whether `values_to_keep` can return anything."""
+    for _, _, values in clock:  # noqa: SIM110 - a generator takes three times as long
+        if values and values[0][dvv.PAYLOAD][:1] == crdt.CRDT_TAG:
+            return True
     return False
 
 

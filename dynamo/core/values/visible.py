@@ -15,21 +15,19 @@ from dynamo.core.values.crdt_siblings import is_state, renew
 from dynamo.core.values.resent_updates import without_first_attempts
 from dynamo.core.values.touches import with_equal_copies
 
+_INTERACTING = dvv.CRDT | dvv.TOUCHED  # the flags of values that can change their siblings
+
 
 def reconcile(clock: dvv.Clock) -> dvv.Clock:
     """Apply what the siblings of a row imply for each other. Replicas store the result."""
     values = dvv.values_of(clock)
-    if len(values) < 2 or not _may_interact(values):
+    if len(values) < 2 or not dvv.all_flags(values) & _INTERACTING:
         return clock
     clock = with_equal_copies(clock)
     try:
         return renew(without_first_attempts(clock)) if any(map(is_state, values)) else clock
     except Malformed:
         return clock  # reading the value reports the error
-
-
-def _may_interact(values: list[dvv.Value]) -> bool:
-    return any(value[dvv.FLAGS] & (dvv.CRDT | dvv.TOUCHED) for value in values)
 
 
 def visible_values(
@@ -42,7 +40,7 @@ def visible_values(
     """
     values = dvv.values_of(clock)
     if len(values) > 1:
-        if _may_interact(values):
+        if dvv.all_flags(values) & _INTERACTING:
             clock = reconcile(clock)
             values = dvv.values_of(clock)
         if is_last_write_wins:
