@@ -8,12 +8,14 @@ from dataclasses import asdict, dataclass, make_dataclass, replace
 from datetime import timedelta
 from functools import cached_property
 from typing import Any, TypedDict
+from unittest import mock
 
 import msgspec
 import pydantic
 import pytest
 
 import dynamo
+from dynamo.client.calls import conditional
 from dynamo.merge import by_field, newest, union
 from dynamo.testing import FakeClient
 
@@ -210,11 +212,17 @@ def test_a_codec_that_cannot_store_the_fields_raises():
     assert kv["k"] == stored
 
 
+def touch_during_an_upgrade(bucket):
+    """A ring that is being upgraded stores the merged value that a touch sends."""
+    with mock.patch.object(conditional, "as_touch", conditional.as_rewrite):
+        bucket.touch("k", 60)
+
+
 CALLS = {
     "get": lambda bucket: bucket.get("k"),
     "modify": lambda bucket: bucket.modify("k", lambda user: user),
     "must_exist": lambda bucket: bucket.modify("k", lambda user: user, must_exist=True),
-    "touch": lambda bucket: bucket.touch("k", 60),
+    "touch": touch_during_an_upgrade,
 }
 
 
