@@ -93,7 +93,7 @@ def test_a_version_needs_no_ring(monkeypatch: pytest.MonkeyPatch, capsys: Out) -
     monkeypatch.setenv("DYNAMO_URL", "dynamo://127.0.0.1:1")
     output = run_json(capsys, "version")
     assert output["nodes"] is None
-    assert (output["version"], output["format"], output["protocol"]) == (VERSION, 3, 1)
+    assert (output["version"], output["format"], output["protocol"]) == (VERSION, 4, 1)
 
 
 def test_version_is_printed_when_the_ring_denies_access(

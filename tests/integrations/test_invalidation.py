@@ -139,13 +139,15 @@ def test_simultaneous_invalidations_count_each_key_once(ring):
     assert sum(counts) == 8
 
 
-@pytest.mark.parametrize("is_touched", [False, True])
+@pytest.mark.parametrize("change", ["set", "touch", "increment"])
 def test_a_distant_client_clears_everything_else_while_one_key_keeps_changing(
-    ring, monkeypatch, is_touched
+    ring, monkeypatch, change
 ):
     client = ring.client()
     near, far = DynamoCache(ring.client(), {}), DynamoCache(client, {})
     near.set_many({f"key{number}": "old" for number in range(150)} | {"hot": "old"})
+    if change == "increment":
+        near.set("hot", OLD)
     far.get("hot")
     name, errors, done = client._driver.transport.line.name, [], []
     monkeypatch.setattr(Network, "_delay_ms", lambda _, *link: 90 if name in link else 1)
@@ -155,7 +157,7 @@ def test_a_distant_client_clears_everything_else_while_one_key_keeps_changing(
 
     def keep_changing(_):
         while not done:
-            near.touch("hot", 600) if is_touched else near.set("hot", [next(serial)])
+            near.set("hot", [next(serial)]) if change == "set" else CHANGES[change](near)
             ring.advance(0.02)
 
     def clear(_):
@@ -166,7 +168,8 @@ def test_a_distant_client_clears_everything_else_while_one_key_keeps_changing(
         done.append(True)
 
     ring.run(clear, keep_changing)
-    assert (near.keys("key*"), len(errors)) == ([], is_touched)
+    assert (near.keys("key*"), len(errors)) == ([], change == "increment")
+    assert change != "touch" or near.get("hot") is None
 
 
 @pytest.mark.parametrize("protocol", [4, 5])
