@@ -190,7 +190,8 @@ def _lacks(world: World, name: str, storage_key: bytes, clock: dvv.Clock) -> boo
     purged = {actor: world.acks.purged_up_to(storage_key, actor) for actor, _, _ in clock}
     clock = dvv.discard(clock, {actor: n for actor, n in purged.items() if n})
     mine, wall_ms = dvv.decode(node.replica.obj(storage_key)), node.turn.wall_ms
-    before, after = (dvv.live(row, wall_ms, ()) for row in (mine, dvv.merge(mine, clock)))
+    is_newest = world.oracle.is_last_write_wins(full_key_of(storage_key))
+    before, after = (visible_values(x, is_newest, wall_ms) for x in (mine, dvv.merge(mine, clock)))
     return {x[dvv.PUT_ID] for x in before} != {x[dvv.PUT_ID] for x in after}
 
 
