@@ -19,7 +19,7 @@ from dynamo.core.base.row_budget import RowBudget
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.coordinator.requests import response_values
-from dynamo.core.rows.quarantine import without_covered
+from dynamo.core.rows.quarantine import has_live_value, split_outdated, without_covered
 from dynamo.core.tombstones.compared_rows import OUTDATED, ComparedRows
 from dynamo.core.values import dvv
 from dynamo.core.values.visible import visible_values
@@ -158,7 +158,7 @@ def check_restore(
     `wiped` names the nodes whose disks a drill has destroyed. A CRDT that had no other replica has
     lost the updates that were not in quarantine.
     """
-    offered = {name: rows for name, rows in _offered(world).items() if rows}
+    offered = {name: _listed(world, name, rows) for name, rows in _offered(world).items() if rows}
     if not offered:
         return
     world.mark("quarantined keys restored")
@@ -180,6 +180,21 @@ def check_restore(
         is_lost = {*world.table.owners(partition_of_storage_key(storage_key))} <= {*wiped}
         if full_key_of(storage_key).startswith(crdts.PREFIX) and not is_lost:
             _check_crdt(world, crdt_checker, storage_key)
+
+
+def _listed(world: World, name: str, rows: dict[bytes, dvv.Clock]) -> dict[bytes, dvv.Clock]:
+    """Omit the siblings that the ring had at the comparison. It may have deleted them since."""
+    compared = ComparedRows(world.hosts[name].disk)
+
+    def listed(storage_key: bytes, clock: dvv.Clock) -> dvv.Clock:
+        ids = difference.ids if (difference := compared.get(storage_key)) else []
+
+        def is_listed(entry: dvv.Entry) -> bool:
+            return not has_live_value([entry]) or any(x in ids for x in dvv.ids_of([entry]))
+
+        return split_outdated(clock, is_listed)[0]
+
+    return {storage_key: listed(storage_key, clock) for storage_key, clock in rows.items()}
 
 
 def _lacks(world: World, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:
