@@ -29,6 +29,7 @@ def offer(patch: pytest.MonkeyPatch, *clocks: dvv.Clock, storage_key: bytes = SK
     """Let a removed node offer each of these rows. Restoring them changes no replica."""
     offered = {f"removed{number}": {storage_key: row} for number, row in enumerate(clocks)}
     patch.setattr(restoring, "_offered", lambda world: offered)
+    patch.setattr(restoring, "_listed", lambda world, name, rows: rows)
     patch.setattr(restoring._Restorer, "restore", lambda restorer, name: True)
 
 
