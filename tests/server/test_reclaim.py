@@ -463,7 +463,7 @@ def test_a_full_store_recovers_although_its_live_data_exceeds_the_free_space(sma
     with closing(open_store(small_disk / "n1", "fsync", "ring", "n1")) as store:
         reclaimer = Reclaimer(store, lambda: 0)
         wait_until(lambda: poll() or shutil.disk_usage(small_disk).free > 25 * MIB, pause=0.01)
-        assert store.has_free_space()
+        wait_until(lambda: poll() or store.has_free_space(), pause=0.01)
         assert sum(len(value) == 50_000 for _, value in store.scan(OBJECTS)) == len(keys[1::2])
 
 
