@@ -53,7 +53,7 @@ class ConditionalPutChecker(Checker):
             write = self.oracle.writes.get(self.world.uids.get(put.request.put_id, ""))
             if write is None:
                 continue
-            if _is_conditional(put.request, write) and _has_delete(put.obj):
+            if _is_conditional(put.request, write) and _has_delete(put):
                 text = f"{host.name} stores {write} beside a delete that it has not seen"
                 self.oracle.accuse("I17", write.key, text)
             if write.change and write.key.startswith(lww.PREFIX):
@@ -98,7 +98,10 @@ def _is_conditional(request: m.Put, write: Write) -> bool:
     return bool(write.written_ms_max) or (has_condition and not is_last_attempt)
 
 
-def _has_delete(obj: bytes) -> bool:
-    """A put keeps a tombstone that has tags, even if it has seen it (see `resent_updates`)."""
-    flags = (x[dvv.FLAGS] for x in dvv.values_of(dvv.decode(obj)) if not x[dvv.PAYLOAD])
-    return any(x & (dvv.TOMBSTONE | dvv.RELEASED) == dvv.TOMBSTONE for x in flags)
+def _has_delete(put: NewPut) -> bool:
+    """A put may leave only a tombstone that has tags, and that it has seen (`resent_updates`)."""
+    clock = dvv.decode(put.obj)
+    flags = (value[dvv.FLAGS] for value in dvv.values_of(clock) if not value[dvv.PAYLOAD])
+    if any(x & (dvv.TOMBSTONE | dvv.RELEASED) == dvv.TOMBSTONE for x in flags):
+        return True
+    return dvv.has_unseen_delete(clock, peek(put.request.context))

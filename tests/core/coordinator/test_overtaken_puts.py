@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.values import dvv
 from dynamo.core.values.crdt import ADD, SET
 from dynamo.core.values.edits import Increment, pack_integer
 from tests.support.rings.manual.base import ManualRing
@@ -176,3 +177,20 @@ def test_an_addition_that_is_taken_for_a_reused_dot_does_not_undo_a_delete(is_re
     calls = [add(b"tea"), add(b"jam"), lambda via: manual_ring.delete(via, "delete")]
     coordinator = deliver_first_update_late(manual_ring, *calls, *[add(b"eggs")] * is_recreated)
     assert manual_ring.merged(coordinator, r=3) == ({"eggs"} if is_recreated else None)
+
+
+def test_a_put_that_gets_a_new_dot_beside_a_touched_value_raises_the_format() -> None:
+    manual_ring = ManualRing(exchange_ms=1_000_000)
+    coordinator, *others = manual_ring.owners()
+    manual_ring.put(coordinator, "first")
+    older = manual_ring.record(coordinator)
+    manual_ring.put(coordinator, "second")
+    manual_ring.forget_row(coordinator, row=older)
+    touched = dvv.encode([(b"t" * 12, 1, [(b"t" * 16, dvv.TOUCHED, 1, 0, b"touched")])])
+    for name in others:
+        manual_ring.nodes[name].replica.merge(
+            manual_ring.partition(), manual_ring.storage_key(), touched
+        )
+    manual_ring.put(coordinator, "third", mode=m.BLIND)
+    assert "touched" in manual_ring.values(coordinator)
+    assert manual_ring.stores[coordinator].is_format_raised

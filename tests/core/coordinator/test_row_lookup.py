@@ -10,6 +10,7 @@ from django.core.signing import JSONSerializer
 from dynamo.core.base import messages as m
 from dynamo.core.values import crdt, dvv
 from dynamo.core.values.crdt import COUNTER, INCREMENT
+from dynamo.integrations.cache import BUCKET
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.integrations.sessions import WebSession
 from dynamo.sim import Ring
@@ -114,13 +115,15 @@ def test_a_replica_makes_a_lookup_if_the_coordinator_died_before_it_sent_a_write
 
 
 def test_a_blip_does_not_let_an_increment_revive_a_cache_entry():
-    with ring_with_counter(replica_timeout_ms=2_000) as (ring, (first, _, _)):
+    with ring_with_counter(replica_timeout_ms=2_000) as (ring, (first, second, _)):
         delay_repairs(ring)
         cache = DynamoCache(ring.client(), {})
         cache.set("calls", 1)
         cache.incr("calls")
+        entries = ring.client(via=second).bucket(BUCKET)
+        (entry,) = entries.scan()
         ring.partition(first)
-        DynamoCache(ring.client(timeout=0.3), {}).delete("calls")
+        entries.delete(entry.key)
         ring.heal()
         cache = DynamoCache(ring.client(via=first), {})
         with pytest.raises(ValueError, match="not found"):
