@@ -27,7 +27,7 @@ from dynamo.admin.output_files import EXPORT_START, refuse_protected, replacemen
 from dynamo.bulk.export_markers import ExportOrigin, read_origins
 from dynamo.bulk.records import BadLine, Record, parse_line
 from dynamo.bulk.streams import GZIP_LEVEL
-from dynamo.client.calls.scan import Position
+from dynamo.client.calls.scan_cursors import Position
 from dynamo.client.errors import DynamoError
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.ring import storage_key

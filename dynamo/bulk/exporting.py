@@ -23,7 +23,8 @@ from dynamo.bulk.export_file import ExportFile, ExportScope, ExportTotals
 from dynamo.bulk.export_markers import ExportOrigin, MarkedOutput
 from dynamo.bulk.records import format_line
 from dynamo.client.api.raw import Raw
-from dynamo.client.calls.scan import Position, ScanWalk
+from dynamo.client.calls.scan import ScanWalk
+from dynamo.client.calls.scan_cursors import Position
 from dynamo.client.errors import AccessDenied, DynamoError
 from dynamo.client.formatting import join_words, plural
 from dynamo.client.options import Level, bucket_name

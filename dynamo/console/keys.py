@@ -17,9 +17,8 @@ from dynamo.admin.placement import encode_key
 from dynamo.admin.survey import Survey
 from dynamo.client.api.blocking import connect
 from dynamo.client.api.raw import Raw
-from dynamo.client.calls.batch import Flow
-from dynamo.client.calls.responses import response_of
-from dynamo.client.calls.scan import PAGE_ROWS, TRIES, WINDOW_MAX, from_cursor, to_cursor
+from dynamo.client.calls.scan_cursors import Position, from_cursor, to_cursor
+from dynamo.client.calls.scan_pages import TRIES, Listings, Pager
 from dynamo.client.deadlines import until_ms
 from dynamo.client.errors import AccessDenied, KeyInvalid
 from dynamo.client.formatting import entry_text, key_arg, key_text, size_text, value_text
@@ -29,7 +28,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import ScanParams
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
-from dynamo.core.base.storage_keys import full_key_of
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 
 PAGE_KEYS = 50  # a listing stops once it has this many keys, or after SEARCH_S
@@ -95,40 +94,31 @@ def list_keys(
     """
     head = bucket_prefix(bucket)
     match = _full_key(survey, bucket, "", prefix) if prefix else head
-    partition, start = from_cursor(after, match)[1] if after else (0, b"")
+    position = from_cursor(after, match)[1] if after else (0, b"")
     partitions, deadline = survey.ring.partitions, time.monotonic() + SEARCH_S
     keys: set[bytes] = set()  # plain keys and group prefixes
-    skipped, window = 0, 1
+    skipped = 0
     with _raw_client(connection, survey) as raw:
-        while partition < partitions and len(keys) < PAGE_KEYS and time.monotonic() < deadline:
-            starts = dict.fromkeys(range(partition, min(partition + window, partitions)), b"") | {
-                partition: start
-            }
-            for pages in _pages(raw, survey, match, starts, connection.query_timeout):
-                skipped += not pages
-                for key in (key for page in pages for key in page.keys):
-                    if groups.is_grouped(key):
-                        keys.add(groups.prefix_of(key))
-                    elif not only_groups:
-                        keys.add(key)
-                start = _past_group(_next_start(pages), match, keys, partitions)
-                partition += not start
-                if start or len(keys) >= PAGE_KEYS:
+        lister = _Lister(raw, survey, match, connection.query_timeout)
+        while position[0] < partitions and len(keys) < PAGE_KEYS and time.monotonic() < deadline:
+            listings = lister.list_from(position)
+            partition, start = listings.end
+            for storage_key in listings.keys(listings.end):
+                if groups.is_grouped(full := full_key_of(storage_key)):
+                    keys.add(groups.prefix_of(full))
+                elif not only_groups:
+                    keys.add(full)
+                if len(keys) == PAGE_KEYS:
+                    partition, start = partition_of_storage_key(storage_key), storage_key
                     break
-            window = 1 if start else min(2 * window, WINDOW_MAX)
+            skipped += sum(not listings.stamps[x] for x in range(position[0], partition))
+            position = partition, _past_group(start, match, keys, partitions)
     return {
         "keys": [_entry(full) for full in sorted(keys)],
-        "after": to_cursor(partitions, (partition, start), match)
-        if partition < partitions
-        else None,
-        "searched": partition / partitions,
+        "after": to_cursor(partitions, position, match) if position[0] < partitions else None,
+        "searched": position[0] / partitions,
         "skipped": skipped,
     }
-
-
-def _next_start(pages: list[m.ScanIs]) -> bytes:
-    """Return the storage key up to which all replicas have listed, or b"" at the end."""
-    return min((page.upto for page in pages if page.upto), default=b"")
 
 
 def _past_group(start: bytes, match: bytes, listed: set[bytes], partitions: int) -> bytes:
@@ -154,14 +144,13 @@ def list_rows(
     deadline = time.monotonic() + SEARCH_S
     rows: list[dict[str, object]] = []
     with _raw_client(connection, survey) as raw:
+        lister = _Lister(raw, survey, prefix, connection.query_timeout)
         while start and time.monotonic() < deadline:
-            (pages,) = _pages(raw, survey, prefix, {partition: start}, connection.query_timeout)
-            if not pages:
+            listings = lister.list_from((partition, start))
+            if not listings.pages:
                 raise Unhealthy("no replica of this group responded")
-            start = _next_start(pages)
-            for key in sorted({key for page in pages for key in page.keys}):
-                if start and key > full_key_of(start):
-                    break
+            start = listings.end[1]
+            for key in map(full_key_of, listings.keys(listings.end)):
                 if len(rows) == GROUP_PAGE_ROWS or (rows and time.monotonic() > deadline):
                     return {"rows": rows, "partition": partition, "after": rows[-1]["key"]}
                 view = explain.inspect(connection, survey._replace(replies=replicas), key)
@@ -196,47 +185,40 @@ def _condition(view: KeyView) -> dict[str, object]:
     }
 
 
-def _pages(
-    raw: Raw, survey: Survey, match: bytes, starts: dict[int, bytes], timeout_s: float
-) -> list[list[m.ScanIs]]:
-    """For each partition in `starts`, request one page from each of its live replicas."""
-    pages: dict[int, list[m.ScanIs]] = {partition: [] for partition in starts}
-    denials: list[AccessDenied] = []
+class _Lister:
+    """Lists keys on all live replicas, of any site. It needs no quorum."""
 
-    def request(partition: int, node: str) -> Flow[m.ScanIs]:
-        fields = ScanParams(
-            partition=partition,
-            ver=survey.ring.version,
-            phase=0,
-            match=match,
-            start=starts[partition],
-            limit=PAGE_ROWS,
-            node="",
-            groups=1,
-        )
+    def __init__(self, raw: Raw, survey: Survey, match: bytes, timeout_s: float) -> None:
+        self._raw = raw
+        self._survey = survey
+        self._timeout_ms = int(timeout_s * 1000)
+        self._pager = Pager(match, self._timeout_ms)
+
+    def list_from(self, start: Position) -> Listings:
+        """List the next partitions."""
+        denials: list[AccessDenied] = []
+
+        def collect(run: object, result: None, error: Exception | None) -> None:
+            if isinstance(error, AccessDenied):
+                denials.append(error)
+
+        listings = self._pager.window(start, self._survey.ring.partitions)
+        flows = self._pager.flows(listings, listings.partitions, self._replicas, self._request)
+        self._raw.stream(flows, collect)
+        if denials:
+            raise denials[0]
+        self._pager.advance(listings)
+        self._pager.left_out.clear()  # it may be a partition's last replica
+        return listings
+
+    def _replicas(self, partition: int) -> tuple[str, ...]:
+        survey = self._survey
+        return tuple(name for name in survey.ring.owners[partition] if name in survey.replies)
+
+    def _request(self, name: str, params: ScanParams) -> Op:
         # The client knows the names of only one site's nodes.
-        pin = str(survey.ring.nodes[node]) if survey.ring.is_multi_site else node
-        op = Op(m.Scan, b"", until_ms(int(timeout_s * 1000)), fields, tries=TRIES, pin=pin)
-        yield op
-        page: m.ScanIs = response_of(op)
-        return page
-
-    def collect(partition: int, page: m.ScanIs, error: Exception | None) -> None:
-        if error is None:
-            pages[partition].append(page)
-        elif isinstance(error, AccessDenied):
-            denials.append(error)
-
-    live = [
-        (partition, node)
-        for partition in starts
-        for node in survey.ring.owners[partition]
-        if node in survey.replies
-    ]
-    raw.stream(((partition, request(partition, node)) for partition, node in live), collect)
-    if denials:
-        raise denials[0]
-    return list(pages.values())
+        pin = str(self._survey.ring.nodes[name]) if self._survey.ring.is_multi_site else name
+        return Op(m.Scan, b"", until_ms(self._timeout_ms), params, tries=TRIES, pin=pin)
 
 
 def inspect(

@@ -18,7 +18,7 @@ from starlette.responses import Response
 from dynamo.client.calls import buckets as bucket_calls
 from dynamo.client.calls.batch import Flow, batch
 from dynamo.client.calls.responses import response_of
-from dynamo.client.calls.scan import Position
+from dynamo.client.calls.scan_cursors import Position
 from dynamo.client.causality.context import from_text, to_text
 from dynamo.client.formatting import key_json
 from dynamo.client.protocol.binding import Binding

@@ -121,7 +121,7 @@ class FakeStore:
             for _, key in page[:limit]
             if groups.matches(key, match) and self._live(key, self._rows[key], wall_ms)
         ]
-        return m.ScanIs(req=0, keys=keys, upto=upto, stamp=1, node=op.params.node)
+        return m.ScanIs(req=0, keys=keys, upto=upto, stamp=1, stamps=[1], cost=len(page[:limit]))
 
     def _range(self, head: bytes, span: m.Span, wall_ms: int) -> Message:
         """One page of a group's keys with a value, in order."""

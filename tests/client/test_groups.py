@@ -156,11 +156,12 @@ def test_a_session_does_not_miss_its_own_write(ring):
         keys(other_side.with_session(session).range())
 
 
-def test_a_limited_range_is_one_listing_and_one_get_per_entry(kv):
-    kv.group("ada").put_many(dict.fromkeys(range(300), 0)).check()
+def test_a_limited_range_is_one_request(ring):
+    kv = ring.client()
+    kv.group("ada").put_many(dict.fromkeys(range(300), 0), w="all").check()
     assert keys(kv.group("ada").range(100, limit=20)) == list(range(100, 120))
     requests = kv.metrics()["requests"]
-    assert (requests["range"], requests["get"]) == ({"ok": 1}, {"ok": 20})
+    assert (requests["range"], requests["get"]) == ({"ok": 1}, {"ok": 0})
 
 
 def test_asyncio_range_and_injected_failure():
@@ -225,9 +226,9 @@ def test_the_length_of_a_bound_is_limited(kv):
 
 
 def test_large_values_are_read_a_few_at_a_time(ring, monkeypatch):
-    monkeypatch.setattr(ranges, "READ_BYTES", 3_500)
+    monkeypatch.setattr(ranges, "READ_BYTES", 10_000)
     kv = ring.client()
-    kv.group("ada").put_many({number: bytes(1_000 * (number > 2)) for number in range(20)}).check()
+    kv.group("ada").put_many(dict.fromkeys(range(20), bytes(3_000))).check()
     for entries in (kv.group("ada").range(), kv.group("ada").watch()):
         before = kv.metrics()["requests"]["get"]["ok"]
         assert keys(islice(entries, 4)) == [0, 1, 2, 3]

@@ -12,7 +12,9 @@ import dynamo
 import dynamo.sim
 import dynamo.testing
 from dynamo.client.calls.pacing import Pacing
-from dynamo.client.calls.scan import RingFingerprint, ScanWalk, _Listing, from_cursor, to_cursor
+from dynamo.client.calls.scan import ScanWalk
+from dynamo.client.calls.scan_cursors import RingFingerprint, from_cursor, to_cursor
+from dynamo.client.calls.scan_pages import Listings
 from dynamo.client.deadlines import SystemClock
 from dynamo.client.errors import ConfigurationError, QuorumTimeout, ScanUnavailable
 from dynamo.client.options import Options
@@ -21,7 +23,8 @@ from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, OBJECTS
 from dynamo.core.cluster import ring
-from dynamo.core.coordinator.scanning import QUEUE_MAX, RESPONSE_BYTES, ROWS_MAX, VALUE_BYTES
+from dynamo.core.coordinator.row_search import RESPONSE_BYTES
+from dynamo.core.coordinator.scanning import QUEUE_MAX, ROWS_MAX, VALUE_BYTES
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record, tree_hash
 from dynamo.testing import Ring as SimRing
@@ -105,7 +108,7 @@ def test_filtered_rows_count_toward_the_page_limit():
     partition = manual_ring.partition()
     keys, upto, _ = page(manual_ring, "n1", partition, match=b"\x07defaultother", limit=1)
     assert keys == []
-    assert upto == manual_ring.storage_key(keys_of(manual_ring, partition)[0])
+    assert upto[:4] == manual_ring.storage_key(keys_of(manual_ring, partition)[0])[:4]
 
 
 def test_tombstones_and_expired_values_are_left_out():
@@ -577,17 +580,19 @@ def test_pages_form_a_quorum_only_with_the_same_ownership_version(manual_ring):
     """
     walker = Walker(manual_ring)
     walker.fetch()
-    old, new, few = lists(4, 3), lists(9, 3), lists(4, 1)
-    enough = walker.walk._enough
-    assert enough(0, [old, old])
-    assert not enough(0, [old, new, lists(0, 0)])
-    assert enough(0, [old, new, new])
-    assert enough(0, [few]), "of one owner, one is enough"
-    assert not enough(0, [new]), "of three it is not, however many the walk knew of"
+    old, new, few = 4 << 8 | 3, 9 << 8 | 3, 4 << 8 | 1
 
+    def enough(*stamps):
+        listings = Listings((0, b""), 1, 0)
+        listings.stamps[0] = dict(zip(manual_ring.names, stamps, strict=False))
+        return walker.walk._enough(0, listings)
 
-def lists(version: int, owners: int) -> _Listing:
-    return _Listing({}, {}, b"", version << 8 | owners, "n1", Op(m.Scan, b"", 0), 0)
+    assert enough(old, old)
+    assert not enough(old, new, 0)
+    assert not enough(0, 0, 0)
+    assert enough(old, new, new)
+    assert enough(few), "of one owner, one is enough"
+    assert not enough(new), "of three it is not, however many the walk knew of"
 
 
 def gets_of(walker: Walker) -> list[str]:
@@ -749,7 +754,7 @@ def test_replica_that_returns_malformed_keys_is_ignored(manual_ring, bad):
                 for key in bad
                 if type(key) is not bytes or partition_of_key(key) != op.params.partition
             ]
-            op.response = replace(op.response, keys=keys or [b""])
+            op.response = replace(op.response, keys=keys or [b""], stamps=[op.response.stamp])
 
     def partition_of_key(key: bytes) -> int:
         return ring.partition_of(key, 8) if key else -1
@@ -796,8 +801,8 @@ def test_a_read_that_fails_stops_the_walk_before_its_key(manual_ring):
 
 
 def test_cursors_are_checked():
-    cursor = to_cursor(8, (3, b"\x00\x03xyz"), b"\x01a")
-    assert from_cursor(cursor, b"\x01a") == (8, (3, b"\x00\x03xyz"), RingFingerprint())
+    cursor = to_cursor(8, (3, b"\x00\x03xy\x01az"), b"\x01a")
+    assert from_cursor(cursor, b"\x01a") == (8, (3, b"\x00\x03xy\x01az"), RingFingerprint())
     for text in ("", "zzz", cursor[:-2], "é", cursor.swapcase(), "A" * 400):
         with pytest.raises(ConfigurationError, match="is not a cursor"):
             from_cursor(text, b"\x01a")

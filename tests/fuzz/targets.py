@@ -17,7 +17,7 @@ import msgspec
 from dynamo.cli.group import cli
 from dynamo.client.calls.changes import PLAIN
 from dynamo.client.calls.guarantees import TOKEN_VERSION, Session
-from dynamo.client.calls.scan import from_cursor, to_cursor
+from dynamo.client.calls.scan_cursors import from_cursor, to_cursor
 from dynamo.client.causality.context import Context, to_text
 from dynamo.client.errors import CodecError, ConfigurationError
 from dynamo.client.options import parse_url

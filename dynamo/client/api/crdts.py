@@ -13,6 +13,7 @@ from types import CoroutineType
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
 from dynamo.client.calls import crdt_hints as hints
+from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.changes import (
     Block,
@@ -25,6 +26,7 @@ from dynamo.client.calls.changes import (
     SetChanges,
     check_codec,
     contains,
+    field_value,
     update,
     value,
 )
@@ -87,7 +89,13 @@ class _Wire:
         return self._view._driver.run(flow)
 
     def get(self) -> Any:
-        result = self._view._driver.run(value(self._view._calls, self._key, self._kind))
+        return self._read(value(self._view._calls, self._key, self._kind))
+
+    def field(self, name: str) -> Any:
+        return self._read(field_value(self._view._calls, self._key, name))
+
+    def _read(self, flow: Flow[Any]) -> Any:
+        result = self._view._driver.run(flow)
         return _PendingValue(result) if isinstance(result, CoroutineType) else result
 
     def contains(self, element: Hashable) -> bool:
@@ -245,6 +253,10 @@ class Map(_Map[dict[str, Any], None]):
 
     __slots__ = ()
 
+    def field(self, name: str) -> Any:
+        """Return one field's value, or None. For a large map, this is far faster than `value`."""
+        return self._wire.field(name)
+
     def __enter__(self) -> MapChanges:
         return self._begin()
 
@@ -297,6 +309,11 @@ class AsyncMap(_Map[Awaited[dict[str, Any]], Awaited[None]]):
         from asyncio import current_task  # blocking programs do not import asyncio
 
         return current_task()
+
+    def field(self, name: str) -> Awaited[Any]:
+        """Return one field's value, or None. For a large map, this is far faster than `value`."""
+        pending: Awaited[Any] = self._wire.field(name)
+        return pending
 
     async def __aenter__(self) -> MapChanges:
         return self._begin()

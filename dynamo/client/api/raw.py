@@ -21,7 +21,8 @@ from dynamo.client.calls.batch import Flow, stream
 from dynamo.client.calls.call_context import ReadArgs, WriteArgs
 from dynamo.client.calls.responses import Identical, merge_crdt_siblings, response_of, with_degraded
 from dynamo.client.calls.results import Entry, Written
-from dynamo.client.calls.scan import Position, ScannedKey, ScanWalk
+from dynamo.client.calls.scan import ScannedKey, ScanWalk
+from dynamo.client.calls.scan_cursors import Position
 from dynamo.client.causality.context import Context
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.encoding.codec import Coder

@@ -17,7 +17,8 @@ from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.pacing import Pacing
 from dynamo.client.calls.ranges import RangeWalk, encoded
 from dynamo.client.calls.responses import Identical, response_of
-from dynamo.client.calls.scan import Position, ScanWalk
+from dynamo.client.calls.scan import ScanWalk
+from dynamo.client.calls.scan_cursors import Position
 from dynamo.client.causality.context_cache import ContextCache, SharedContexts, logical_time
 from dynamo.client.errors import ConfigurationError, KeyInvalid, WrongType
 from dynamo.client.merge import Merge
@@ -404,6 +405,12 @@ class CallContext:
             yield op
             return (yield from self.fresh(full, op))
 
+        params = self.get_op(b"", 0, read).params
+        min_versions = {} if self.session is None else self.session.min_versions
+
+        def needs_get(full: bytes) -> bool:
+            return params.pr not in (0, params.r) or full in min_versions
+
         return RangeWalk(
             self.group_prefix,
             span,
@@ -413,7 +420,8 @@ class CallContext:
             until=partial(self.deadline_ms, read.timeout),
             get=get,
             clock=logical_time,
-            expected=[] if self.session is None else list(self.session.min_versions),
+            needs_get=needs_get,
+            expected=list(min_versions),
         )
 
 

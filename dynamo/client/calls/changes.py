@@ -120,6 +120,11 @@ class FlagChanges[R](CrdtChanges[R]):
         return self._put([[self._path, cv.REMOVE, None]])
 
 
+def _check_field_name(name: str) -> None:
+    if type(name) is not str:
+        raise WrongType(f"map field names must be of type str, not {name!r:.40}")
+
+
 class MapChanges(hints.NotACollection):
     """The fields of a map inside its block. Nothing is sent before the block ends."""
 
@@ -132,8 +137,7 @@ class MapChanges(hints.NotACollection):
         self._put = put
 
     def _to(self, kind: int, name: str) -> Path:
-        if type(name) is not str:
-            raise WrongType(f"map field names must be of type str, not {name!r:.40}")
+        _check_field_name(name)
         return [*self._path, (kind, name)]
 
     def counter(self, name: str) -> CounterChanges[None]:
@@ -261,6 +265,21 @@ def contains(calls: CallContext, key: Key, element: Hashable) -> Flow[bool]:
     return _query(calls, key, cv.SET, search)
 
 
+def field_value(calls: CallContext, key: Key, name: str) -> Flow[Any]:
+    """Read a map and return one field, or None, without decoding the others."""
+    _check_field_name(name)
+
+    def search(payload: bytes) -> Any:
+        state = packed.decode(payload)
+        fields, store = packed.Branch(cv.MAP, state.store), []
+        for kind in sorted(cv.NAMES):
+            if stored := fields.get((kind, name)):
+                store += [kind, name, stored]
+        return _shown(key, cv.MAP, packed.encode(state._replace(store=store))).get(name)
+
+    return _query(calls, key, cv.MAP, search)
+
+
 def _has_one_encoding(elements: packed.Branch, element: Hashable) -> bool:
     """Whether no element of another type can equal this one, as 1.0 and True equal 1."""
     if type(element) is int:
@@ -316,6 +335,7 @@ class _Removes:
     def __init__(self, state: packed.PackedState, count: int) -> None:
         self._tree = packed.PathEditor(state, count)
         self._indexes: dict[packed.Branch, dict[Hashable, list[bytes]]] = {}
+        self._is_unique: dict[tuple[packed.Branch, type], bool] = {}  # of `_has_one_encoding`
 
     def named(self, change: Change) -> list[Change]:
         path, verb, *rest = change
@@ -333,8 +353,10 @@ class _Removes:
 
         Its own encoding is always included, because the same block may have added it.
         """
-        own = _element(element)
-        if _has_one_encoding(elements, element):
+        own, case = _element(element), (elements, type(element))
+        if case not in self._is_unique:  # finding out may read the whole set
+            self._is_unique[case] = _has_one_encoding(elements, element)
+        if self._is_unique[case]:
             return [own]
         if elements not in self._indexes:
             index = self._indexes[elements] = {}

@@ -3,6 +3,9 @@
     list    a coordinator returns the next keys that any of R replicas has (see core `ranges`)
     read    each of them is read at R, and yielded if it has a value
 
+A page has the small values on which those replicas agree, and these need no get. A count needs none
+for any key on which they agree.
+
 The limit counts entries after they are read, so tombstones and stale replicas cannot shorten the
 result. A page may be empty and still have a successor. Nothing is in flight between fetches.
 """
@@ -17,8 +20,10 @@ from msgspec.structs import replace
 
 from dynamo.client.calls.batch import Flow, batch
 from dynamo.client.calls.pacing import Pacing
+from dynamo.client.calls.page_limit import PageLimit, page_bytes
 from dynamo.client.calls.responses import response_of
-from dynamo.client.calls.scan import READ_BYTES, Fetch, ScannedKey
+from dynamo.client.calls.scan import READ_BYTES, Fetch, ScannedKey, as_read
+from dynamo.client.calls.scan_pages import Agreed
 from dynamo.client.errors import (
     ConfigurationError,
     KeyInvalid,
@@ -106,12 +111,14 @@ class RangeWalk:
         until: Callable[[], int],
         get: Callable[[bytes], Flow[Op]],
         clock: Callable[[], int],
+        needs_get: Callable[[bytes], bool],
         expected: Iterable[bytes] = (),
     ) -> None:
         """`head` is the group prefix, `level` the wire value of r, `clock` is `logical_time`.
 
         `until` returns a request's deadline, and `get` reads a full key. The full keys in
         `expected` are read even if no replica lists them, for a session's read-your-writes.
+        `needs_get` selects the full keys for which the agreement of R replicas is not enough.
         """
         if limit is not None and (type(limit) is not int or limit < 0):
             raise ConfigurationError(f"limit must be a whole number, 0 or more, not {limit!r}")
@@ -124,8 +131,11 @@ class RangeWalk:
         self._until = until
         self._get = get
         self._clock = clock
+        self._needs_get = needs_get
         self._expected = [full[len(head) :] for full in expected if full.startswith(head)]
         self._keys: deque[bytes] = deque()  # listed and not read
+        self._agreed: dict[bytes, Agreed] = {}  # those among them that need no get
+        self._limit = PageLimit(self._options.timeout_ms)
         self._ready: deque[ScannedKey] = deque()
         self.largest = 0  # the size of the largest row in `_keys` when it was listed
         self._absent = 0  # listed keys without a value; later pages allow for as many again
@@ -143,19 +153,27 @@ class RangeWalk:
     def fetch(self) -> Fetch:
         """Fetch until a key is ready or the range is complete. It can be repeated after errors."""
         while not self._ready and not self.complete:
-            yield from self._read() if self._keys else self._list()
+            yield from self._read() if self._keys else self._list(self._limit.bytes)
 
     def list_keys(self) -> Generator[list[Op], list[Op], list[bytes]]:
         """Return the full keys that may have a value, without reading them."""
         while self._span.low < self._span.high:
-            yield from self._list()
+            yield from self._list(0)
         return [self._head + key for key in self._keys]
 
     def count(self) -> Generator[list[Op], list[Op], int]:
         """Take all remaining entries, and return their number."""
         total = 0
         while not self.complete:
-            yield from self.fetch()
+            if self._keys:
+                yield from self._read()
+            else:
+                agreed = yield from self._list(0)
+                counted = {*islice([key for key in self._keys if key in agreed], self._left)}
+                self._keys = deque(key for key in self._keys if key not in counted)
+                total += len(counted)
+                if self._left is not None:
+                    self._left -= len(counted)
             total += len(self._ready)
             self._ready.clear()
         return total
@@ -163,9 +181,10 @@ class RangeWalk:
     def _wanted(self) -> int:
         return PAGE_KEYS if self._left is None else min(self._left + self._absent, PAGE_KEYS)
 
-    def _list(self) -> Fetch:
+    def _list(self, value_bytes: int) -> Generator[list[Op], list[Op], set[bytes]]:
+        """List the next page, and return its keys that are known to have a value."""
         span = replace(self._span, limit=self._wanted())
-        params = RangeParams(self._level, span)
+        params, began = RangeParams(self._level, span, value_bytes), self._clock()
         op = Op(m.Range, self._head, self._until(), params, tries=self._options.tries)
         yield [op]
         if isinstance(op.error, QuorumTimeout) and op.failure is None:
@@ -182,6 +201,14 @@ class RangeWalk:
         ]
         self.largest = max(page.largest, self.largest if self._keys else 0)
         self._keys.extend(sorted({*page.keys, *expected}, reverse=span.reverse))
+        self._limit.record(page_bytes(page.keys, page.agreed.values()), op.ended_ms - op.started_ms)
+        agreed = {key for key in page.agreed if not self._needs_get(self._head + key)}
+        self._agreed = {
+            key: Agreed(row, page.acked, op, op.started_ms, began)
+            for key in agreed
+            if (row := page.agreed[key]) is not None
+        }
+        return agreed
 
     def _check_release(self, unanswered: Op) -> Fetch:
         """Raise the reason if the nodes predate groups. They ignore RANGE, but reject a get."""
@@ -192,18 +219,25 @@ class RangeWalk:
             raise refused(unanswered, *probe.failure, probe.ended_ms)
 
     def _read(self) -> Fetch:
-        keys = list(islice(self._keys, min(self._wanted(), affordable(self.largest))))
+        keys = list(islice(self._keys, self._wanted()))
+        unread, count = [key for key in keys if key not in self._agreed], affordable(self.largest)
+        if len(unread) > count:
+            del keys[keys.index(unread[count]) :], unread[count:]
         began = self._clock()
-        reads = ((key, self._get(self._head + key)) for key in keys)
+        reads = ((key, self._get(self._head + key)) for key in unread)
         results = yield from batch(reads, False, self._pacing)
         for key in keys:
-            error = results.failed.get(key) or results.found[key].error
+            agreed = self._agreed.get(key)
+            error = None if agreed else results.failed.get(key) or results.found[key].error
             if self._left == 0 or (error is not None and self._ready):
                 break
             if error is not None:
                 raise error
             self._keys.popleft()
-            scanned = ScannedKey(self._head + key, results.found[key], began)
+            full = self._head + key
+            scanned = (
+                as_read(full, agreed) if agreed else ScannedKey(full, results.found[key], began)
+            )
             if not scanned.response.values:
                 self._absent += 1
                 continue

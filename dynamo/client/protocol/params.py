@@ -100,6 +100,7 @@ class ScanParams(Params, frozen=True):
     groups: int = 0
     share: int = 0
     shares: int = 0
+    more: list[tuple[int, int, int]] = []
 
 
 class RangeParams(Params, frozen=True):
@@ -107,6 +108,7 @@ class RangeParams(Params, frozen=True):
 
     r: int
     span: m.Span
+    value_bytes: int = 0
 
 
 class ChangeParams(Params, frozen=True):

@@ -524,6 +524,8 @@ class ListRange(Request, tag=80):
     ver: int
     phase: int
     span: Span
+    value_bytes: int = 0  # as in `Range`
+    with_records: bool = False  # whether to send small records rather than their checksums
 
 
 class RangeListed(Message, tag=81):
@@ -533,6 +535,7 @@ class RangeListed(Message, tag=81):
     synced: bool  # whether the page counts toward R
     largest: int = 0  # the size of the largest listed row
     lost: bool = False  # it does not count because the sender has lost a part of the span
+    records: list[bytes] = []  # see `KeyPage`
 
 
 _BOOTSTRAP: Kinds = frozenset((AskFounder, FounderIs))

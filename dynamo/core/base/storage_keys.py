@@ -41,3 +41,9 @@ def partitions_between(start: bytes, end: bytes | None, partitions: int) -> rang
         on_boundary = end[2:].strip(b"\0") == b""
         last = min(last, partition_of_storage_key(end.ljust(2, b"\0")) - on_boundary)
     return range(partition_of_storage_key(start.ljust(2, b"\0")), last + 1)
+
+
+def key_after(prefix: bytes) -> bytes:
+    """Return the first key after all keys that start with `prefix`."""
+    head = prefix.rstrip(b"\xff")
+    return b"%b%c" % (head[:-1], head[-1] + 1)

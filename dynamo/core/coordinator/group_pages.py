@@ -6,7 +6,7 @@ A page skips the ranges that are known to hold only tombstones, and records thos
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import groupby
 from operator import itemgetter
@@ -17,10 +17,12 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import CORRUPT, HINTS, OBJECTS
-from dynamo.core.coordinator.scanning import PAGE_BYTES, RESPONSE_BYTES, ROWS_MAX, Scanning
+from dynamo.core.coordinator.row_search import PAGE_BYTES, RESPONSE_BYTES
+from dynamo.core.coordinator.scanning import ROWS_MAX, VALUE_BYTES, Scanning
 from dynamo.core.rows.coverage import KeyRange
 from dynamo.core.rows.deleted_spans import has_only_tombstones
 from dynamo.core.rows.replica import Replica
+from dynamo.core.values.records import CHECKSUM_BYTES
 
 # Once a step has examined STEP_ROWS, its further pages are short, so that gets are not held up.
 STEP_ROWS = 4 * ROWS_MAX
@@ -38,6 +40,8 @@ class KeyPage(NamedTuple):
     keys: list[bytes]
     upto: bytes
     largest: int = 0  # the size of the largest listed row
+    # For each key, its record or only the checksum of that; b"" if the key needs a get in any case.
+    records: Sequence[bytes] = ()
 
 
 class TombstoneRuns:
@@ -76,23 +80,30 @@ class GroupPages:
         gaps = self._replica.deleted_spans.gaps(head + span.low, head + span.high)
         return gaps[::-1] if span.reverse else gaps
 
-    def read(self, head: bytes, span: m.Span) -> KeyPage:
-        """List the keys that may have a value. `head` is the storage key of the group prefix."""
+    def read(self, head: bytes, span: m.Span, value_bytes: int) -> KeyPage:
+        """List the keys that may have a value. `head` is the storage key of the group prefix.
+
+        Unless `value_bytes` is 0, the page has the small records, and ends at this size of those.
+        """
         if self._step != self._replica.turn.step:
             self._step, self._step_rows = self._replica.turn.step, 0
         rows_max = ROWS_MAX if self._step_rows < STEP_ROWS else SHORT_ROWS
         runs = TombstoneRuns()
-        page = self._list(head, replace(span, limit=min(span.limit, rows_max)), rows_max, runs)
+        span = replace(span, limit=min(span.limit, rows_max))
+        page = self._list(head, span, value_bytes, rows_max, runs)
         runs.end_run()
         if not self._replica.has_damage:  # which this page may have found
             for start, end in runs.long_runs:
                 self._replica.deleted_spans.add(start, end)
         return page
 
-    def _list(self, head: bytes, span: m.Span, rows_max: int, runs: TombstoneRuns) -> KeyPage:
+    def _list(
+        self, head: bytes, span: m.Span, value_bytes: int, rows_max: int, runs: TombstoneRuns
+    ) -> KeyPage:
         """Read the gaps until the page is full or has cost `rows_max`, and report to `runs`."""
         keys: list[bytes] = []
-        size = listed = largest = 0
+        records: list[bytes] = []
+        size = listed = carried = largest = 0
         rows_end = self._step_rows + rows_max
         gaps = self.gaps(head, span)
         for index, gap in enumerate(gaps):
@@ -104,7 +115,7 @@ class GroupPages:
                     self._step_rows += GAP_ROWS
                     if self._step_rows >= rows_end:
                         upto = previous[0] if span.reverse else previous[1]
-                        return KeyPage(keys, upto[len(head) :], largest)
+                        return KeyPage(keys, upto[len(head) :], largest, records)
             for storage_key, rows in self._keys(gap, span):
                 self._step_rows += 1
                 key, before, has_value = storage_key[len(head) :], size, False
@@ -118,14 +129,21 @@ class GroupPages:
                     keys.append(key)
                     listed += len(key)
                     largest = max(largest, size - before)
+                    if not has_value or len(rows) > 1 or space != OBJECTS:
+                        records.append(b"")
+                    elif value_bytes > 0 and len(record) <= VALUE_BYTES:
+                        records.append(record)
+                        carried += len(key) + len(record)
+                    else:
+                        records.append(record[:CHECKSUM_BYTES])
                 elif all(has_only_tombstones(space, storage_key, x) for _, space, x in rows):
                     runs.extend(storage_key, storage_key + b"\0", 1)
                 else:
                     runs.end_run()
-                is_large = size >= PAGE_BYTES or listed >= RESPONSE_BYTES
+                is_large = size >= PAGE_BYTES or listed >= RESPONSE_BYTES or carried > value_bytes
                 if is_large or self._step_rows >= rows_end or len(keys) >= span.limit:
-                    return KeyPage(keys, key, largest)
-        return KeyPage(keys, b"", largest)
+                    return KeyPage(keys, key, largest, records)
+        return KeyPage(keys, b"", largest, records)
 
     def _skip(self, skipped: KeyRange, number: int, runs: TombstoneRuns) -> None:
         """Pass a page's span with this number, counted from 1."""
@@ -164,3 +182,16 @@ def merged(pages: list[KeyPage], span: m.Span) -> KeyPage:
     if upto:
         keys = [key for key in keys if (key >= upto if span.reverse else key <= upto)]
     return KeyPage(keys, upto, max(page.largest for page in pages))
+
+
+def agreed_records(pages: list[KeyPage]) -> dict[bytes, bytes]:
+    """Return the keys that all pages list with the same checksum, each with its longest record."""
+    first, *others = sorted(pages, key=lambda page: -sum(map(len, page.records)))
+    agreed = {key: record for key, record in zip(first.keys, first.records, strict=False) if record}
+    for page in others:
+        agreed = {
+            key: agreed[key]
+            for key, record in zip(page.keys, page.records, strict=False)
+            if key in agreed and record[:CHECKSUM_BYTES] == agreed[key][:CHECKSUM_BYTES]
+        }
+    return agreed

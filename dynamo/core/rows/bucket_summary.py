@@ -24,10 +24,12 @@ from __future__ import annotations
 import heapq
 import re
 import struct
+import sys
 from array import array
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import chain, compress, repeat
 
 import mmh3
@@ -38,6 +40,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import (
     POSITION_BYTES,
     full_key_of,
+    key_after,
     leaf_of,
     partition_of_storage_key,
     partition_prefix_of,
@@ -52,10 +55,12 @@ TABLE_ROWS = LEAVES // ENTRY_BYTES  # a tag with this many rows gets a table
 COUNT_MAX = 255
 BYTES_MAX = 512 << 10
 COMPACT_EVERY = 256  # entries of a shard
+RULED_OUT_PER_ENTRY = 32  # `_may_have` passes this many entries for the cost of searching one
 
 KeyRange = tuple[bytes, bytes]
 
 _hash = mmh3.mmh3_32_uintdigest
+_SECOND_BYTE = 2 if sys.byteorder == "little" else 1  # its index in an entry
 _NONZERO = re.compile(rb"[^\0]")
 _decode = msgspec.msgpack.Decoder(tuple[bool, bytes, list[tuple[int, int, bytearray]]]).decode
 
@@ -82,10 +87,9 @@ def _position(shard: array[int], entry: int) -> int:
     return at // ENTRY_BYTES
 
 
-def _after(prefix: bytes) -> bytes:
-    """The first key after all keys that start with `prefix`."""
-    head = prefix.rstrip(b"\xff")
-    return b"%b%c" % (head[:-1], head[-1] + 1)
+def _may_have(shard: array[int], tag: int) -> bool:
+    """Whether an entry has the second byte of a tag. This is far faster than a search."""
+    return tag >> 16 & 255 in shard.tobytes()[_SECOND_BYTE::ENTRY_BYTES]
 
 
 def bucket_prefixes(match: bytes) -> tuple[bytes, ...]:
@@ -95,6 +99,13 @@ def bucket_prefixes(match: bytes) -> tuple[bytes, ...]:
         return ()
     head = groups.bucket_prefix(plain)
     return b"\0" + head, head
+
+
+@lru_cache(maxsize=4)  # a page needs them for each partition
+def _tagged(match: bytes) -> tuple[tuple[int, bytes], ...]:
+    """The `groups.prefixes_of_matches` with their tags, or () if `match` names no bucket."""
+    prefixes = groups.prefixes_of_matches(match) if bucket_prefixes(match) else ()
+    return tuple([(_tag(prefix), prefix) for prefix in prefixes])
 
 
 class _LeafCounts:
@@ -169,18 +180,27 @@ class BucketSummary:
     @property
     def total_rows(self) -> int:
         """The rows of all buckets, if the summary is complete."""
-        return self._entry_count() + sum(table.rows for table in self._tables.values())
+        return self._entry_count() + sum([table.rows for table in self._tables.values()])
 
     def rows(self, match: bytes) -> int | None:
         """An upper bound on the rows of the bucket that `match` names, or None if it is unknown."""
-        prefixes = bucket_prefixes(match)
-        if not prefixes or not self.is_complete:
-            return None
-        rows = 0
-        for prefix in prefixes:
-            table = self._tables.get(tag := _tag(prefix))
-            rows += len(self._entry_leaves(tag)) if table is None else table.rows
-        return rows
+        return self.search(match)[0]
+
+    def search(self, match: bytes) -> tuple[int | None, int]:
+        """Return `rows(match)`, and what it has cost in entries searched."""
+        if not self.is_complete or not (tagged := _tagged(match)):
+            return None, 0
+        rows = searched = 0
+        for tag, _ in tagged:
+            if tag in self._tables:
+                rows += self._tables[tag].rows
+            elif shard := self._shards.get(tag >> SHARD_SHIFT):
+                if _may_have(shard, tag):
+                    rows += len(self._entry_leaves(tag))
+                    searched += len(shard)
+                else:
+                    searched += len(shard) // RULED_OUT_PER_ENTRY
+        return rows, searched
 
     def ranges(self, match: bytes, start: bytes) -> Iterator[KeyRange]:
         """Yield, in order, the ranges from the storage key `start` on that may have a match.
@@ -189,12 +209,13 @@ class BucketSummary:
         """
         partition, first = partition_prefix_of(start), leaf_of(start.ljust(POSITION_BYTES, b"\0"))
         spots = [
-            zip(self._leaves(_tag(prefix), min(first, LEAVES)), repeat(prefix))
-            for prefix in groups.prefixes_of_matches(match)
+            zip(self._leaves(tag, min(first, LEAVES)), repeat(prefix))
+            for tag, prefix in _tagged(match)
+            if tag in self._tables or tag >> SHARD_SHIFT in self._shards
         ]
-        for leaf, prefix in heapq.merge(*spots):
+        for leaf, prefix in spots[0] if len(spots) == 1 else heapq.merge(*spots):
             low = partition + leaf.to_bytes(2, "big") + prefix
-            if (high := _after(low)) > start:
+            if (high := key_after(low)) > start:
                 yield max(low, start), high
 
     def _entry_count(self) -> int:

@@ -19,16 +19,16 @@ OVERTAKEN = scenario_with(weights={"overtake": 1}, nodes=3)
 @bug("0.7.0: a scan returned deleted values", "I5", trigger=OVERTAKEN)
 def scan_shows_hidden_sibling(patcher: Patcher) -> None:
     """A scan returns a row's only live value, although a later delete wins over it."""
-    real = Scanning._read
+    real = Scanning.result
 
-    def read(self: Scanning, key: bytes, record: bytes) -> m.ScanRow | None:
+    def result(self: Scanning, key: bytes, record: bytes) -> m.ScanRow:
         row = real(self, key, record)
         live = self._visibility.live_values(dvv.decode(record[CHECKSUM_BYTES:]))
-        if row is None or len(live) != 1:
+        if len(live) != 1:
             return row
         return m.ScanRow(row.context, response_values(live), 0)
 
-    patcher.set(Scanning, "_read", read)
+    patcher.set(Scanning, "result", result)
 
 
 @bug("0.7.0: deleted keys were listed", "I5", trigger=OVERTAKEN)

@@ -18,7 +18,8 @@ from dynamo.client.calls import clearing, conditional, operations
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.pacing import Pacing
-from dynamo.client.calls.scan import Position, ScannedKey, ScanWalk
+from dynamo.client.calls.scan import ScannedKey, ScanWalk
+from dynamo.client.calls.scan_cursors import Position
 from dynamo.client.causality.context import AUTO
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import ConflictError, DynamoError, PreconditionFailed

@@ -65,7 +65,7 @@ class QueueManualRing(ManualRing):
         """List one node's own rows, in a step of their own."""
         self.run(1)
         head = ring.storage_key(self.head, self.config.partitions)
-        return self.nodes[name].components.ranges._pages.read(head, span)
+        return self.nodes[name].components.ranges._pages.read(head, span, 0)
 
     def pages(self, name: str, span: m.Span = WHOLE) -> list[KeyPage]:
         pages = [self.page(name, span)]
@@ -313,7 +313,7 @@ def test_a_value_is_listed_again_if_its_delete_was_never_committed():
     node, head = manual_ring.nodes["n1"], ring.storage_key(HEAD, manual_ring.config.partitions)
     for key in DELETED:
         node.replica.merge(manual_ring.partition(), manual_ring.storage_key(key), tombstone(key))
-    assert (node.components.ranges._pages.read(head, WHOLE).keys, manual_ring.spans("n1")) == (
+    assert (node.components.ranges._pages.read(head, WHOLE, 0).keys, manual_ring.spans("n1")) == (
         [],
         1,
     )
