@@ -13,6 +13,7 @@ from bench.backups import suite as backups
 from bench.common import machine
 from bench.compare import suite as compare
 from bench.faults import bad_node, outage, overload, rebuild, reunion, slow_scans
+from bench.features import suite as features
 from bench.gateway import suite as gateway
 from bench.large import suite as large
 from bench.load import hot_keys, quick, run, sweep
@@ -47,6 +48,7 @@ SUITES = {
     "slow-member": slow_member, "drain": drain, "soak": soak, "soak-ratios": ratios,
     "large": large, "cold-reads": cold_reads,
     "slow-scans": slow_scans, "gateway": gateway, "backups": backups, "rebuild": rebuild,
+    "features": features,
 }  # fmt: skip
 LOGGED = ("run", "sweep", "peers", "outage")  # with --out, these log every operation
 

@@ -13,6 +13,7 @@ from typing import Any
 from bench.backups import suite as backups
 from bench.compare import suite as compare
 from bench.faults import bad_node, impairments, outage, overload, rebuild, reunion, slow_scans
+from bench.features import suite as features
 from bench.gateway import suite as gateway
 from bench.large import suite as large
 from bench.load import hot_keys
@@ -299,6 +300,12 @@ def _soak_commands(command: Callable[..., Command]) -> None:
     add("--base", str, "an earlier checkout to measure first, on the same ring")
     add("--changed", SHARE, "fraction of the keys that change each night")
     add("--nights", number(1, 100), "backups after the first one")
+
+    about = "time every feature through every interface, beside its nearest peer"
+    add = command("features", about, features.Config, f"--repeats {OUTPUT}")
+    add("--base", str, "an earlier checkout to measure in turn")
+    add("--only", str, "a regular expression that selects rows by name")
+    add("--scale", number(1, 100), "multiply the sizes, and leave out the rows without one")
 
     about = "compare the costs of two soaks of different sizes"
     add = command("soak-ratios", about, ratios.Config, "--json")

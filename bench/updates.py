@@ -21,19 +21,25 @@ from typing import Any
 from django.conf import settings
 
 import dynamo
-from bench.crdts import cpu_ms
+from bench.common.machine import descendants
+from bench.features.rows import cpu_ms
 
 ROOT = Path(__file__).parents[1]
 KEYS = 256
 Results = dict[str, tuple[float, float]]  # calls per second, and CPU microseconds per call
 
 
+def _total_cpu_ms() -> float:
+    """Return the CPU time of this process and of its nodes."""
+    return sum(map(cpu_ms, [os.getpid(), *descendants(os.getpid())]))
+
+
 def timed(run: Callable[[float], int], seconds: float) -> tuple[float, float]:
     """Warm up, and then time a function that makes calls until a deadline and counts them."""
     run(time.monotonic() + seconds / 5)
-    began_ms, began = sum(cpu_ms()), time.monotonic()
+    began_ms, began = _total_cpu_ms(), time.monotonic()
     calls = run(began + seconds)
-    return calls / (time.monotonic() - began), (sum(cpu_ms()) - began_ms) * 1000 / calls
+    return calls / (time.monotonic() - began), (_total_cpu_ms() - began_ms) * 1000 / calls
 
 
 def repeat(call: Callable[[int], Any], until: float) -> int:
