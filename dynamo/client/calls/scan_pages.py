@@ -16,6 +16,8 @@ from itertools import batched, chain
 from operator import lt
 from typing import Any, NamedTuple
 
+from msgspec import Struct
+
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.page_limit import GROWTH, PageLimit, page_bytes
 from dynamo.client.calls.scan_cursors import Position
@@ -47,7 +49,7 @@ class _Page(NamedTuple):
     lost: list[int]
 
 
-class Agreed(NamedTuple):
+class Agreed(Struct, gc=False):
     """The result of a key that all `replicas` have listed with the same checksum."""
 
     row: m.ScanRow

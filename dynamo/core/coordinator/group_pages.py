@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from heapq import merge
-from itertools import groupby
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -154,12 +154,16 @@ class GroupPages:
             self._replica.deleted_spans.forget(skipped[0])
 
     def _keys(self, gap: KeyRange, span: m.Span) -> Iterator[tuple[bytes, list[Row]]]:
-        """Yield the storage keys in a gap, each with its rows in all spaces."""
-        if gap[0] < gap[1]:
-            spaces = (OBJECTS, HINTS, CORRUPT) if self._replica.missing else (OBJECTS, HINTS)
-            rows = merge(*[self._rows(space, gap, span) for space in spaces], reverse=span.reverse)
-            for storage_key, same in groupby(rows, key=itemgetter(0)):
-                yield storage_key, list(same)
+        """Return the storage keys in a gap, each with its rows in all spaces."""
+        if gap[0] >= gap[1]:
+            return iter(())
+        objects = self._rows(OBJECTS, gap, span)
+        spaces = (HINTS, CORRUPT) if self._replica.missing else (HINTS,)
+        others = merge(*[self._rows(space, gap, span) for space in spaces], reverse=span.reverse)
+        if (first := next(others, None)) is None:  # as usual, and much faster
+            return ((row[0], [row]) for row in objects)
+        rows = merge(objects, chain([first], others), reverse=span.reverse)
+        return ((storage_key, list(same)) for storage_key, same in groupby(rows, itemgetter(0)))
 
     def _rows(self, space: int, gap: KeyRange, span: m.Span) -> Iterator[Row]:
         """Yield a space's rows. The first read is small, because it usually fills the page."""

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import islice
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from dynamo.core.base import groups
 from dynamo.core.base.read_ahead import ReadAhead
@@ -27,7 +28,7 @@ SEEK_BYTES = 4 << 10  # or this many bytes
 FEW_ROWS = 4  # seeking to this many is always cheap enough
 
 
-class Plan(NamedTuple):
+class Plan(Struct, gc=False):
     """How to find the matching rows of a partition in one space."""
 
     seeks: list[KeyRange] | None  # None to read in order
@@ -38,7 +39,7 @@ class Plan(NamedTuple):
 NO_ROWS = Plan([], 0)
 
 
-class Selection(NamedTuple):
+class Selection(Struct, gc=False):
     """The matching rows of one space. `upto` is the last key examined, or b"" at the end."""
 
     rows: list[Row]
@@ -58,7 +59,7 @@ class RowSearch:
 
     def plan(self, summary: BucketSummary | None, start: bytes, match: bytes, limit: int) -> Plan:
         """Plan a search from the storage key `start` on. It reads no rows."""
-        if summary is None or not summary.is_complete or groups.is_grouped(match):
+        if summary is None or not summary.is_complete or match[:1] == b"\0":
             return Plan(None, None)  # a group is a single range already
         rows, searched = summary.search(match) if match else (summary.total_rows, 0)
         if rows == 0:
