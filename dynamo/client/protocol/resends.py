@@ -9,6 +9,8 @@ hung node. The difference is that asking another node does not help:
     them can fail over from two nodes. For later calls, ten that do not time out earn one retry.
   * Retries are free again when the budget is full, or when no attempt has timed out for the length
     of a call's timeout.
+  * A request to a node that has stopped responding needs no token while there is a node left that
+    has not. Later calls avoid the silent node, so that repeats only the requests in flight.
 """
 
 from __future__ import annotations

@@ -44,6 +44,14 @@ class NodeSelector:
                 self._discovery.probe(now_ms, node)
         return ring.last_resort(op.partition, op.asked)
 
+    def alternatives(self, op: Op) -> list[NodeState]:
+        """Return the replicas that a retry may use, other than those with an open attempt."""
+        ring = self._discovery.ring
+        if ring is None or op.pin or self._via or op.at_most_once:
+            return []
+        waited_for = [item.node for item in op.open]
+        return [node for node in ring.owners[op.partition] if node not in waited_for]
+
     def has_alternative(self, op: Op, node: NodeState) -> bool:
         """Whether a replica may be left that the operation can use instead of this node."""
         ring = self._discovery.ring
