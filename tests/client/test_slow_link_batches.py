@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import combinations
+
 import pytest
 
 import dynamo
 from dynamo.client.api.raw import Raw
+from dynamo.client.calls import failing_keys
 from dynamo.core.base import messages as m
 from tests.support.rings.simulated.server_timers import server_ring
 from tests.support.rings.simulated.slow_links import limit, values_of
@@ -254,3 +257,59 @@ def test_a_latency_that_causes_retries_does_not_reduce_a_batch_to_single_request
     if call == "put_many":
         items = {f"new{key}": value for key, value in items.items()}
     assert seconds(ring, lambda: getattr(kv, call)(items).check()) < 15 * 0.4
+
+
+def keys_on(kv, items, names):
+    """Return the keys that have all of these nodes among their replicas."""
+    replicas, full_key = kv._calls.pacing().replicas, kv._calls.full_key
+    return {key for key in items if set(names) <= replicas(full_key(key))}
+
+
+@pytest.mark.parametrize(
+    ("size", "count", "slow"),
+    [
+        (10, 600, ["n1", "n2"]),
+        pytest.param(20_000, 200, ["n1", "n2"], marks=THOROUGH),
+        pytest.param(1_000, 600, ["n1", "n2", "n4"], marks=THOROUGH),
+    ],
+)
+def test_keys_on_slow_disks_do_not_throttle_the_others(size, count, slow):
+    with server_ring(nodes=6, partitions=64) as ring:
+        kv, items = ring.client(sloppy=False), values_of([size] * count)
+        kv.ping()
+        for name in slow:
+            ring.slow(name, disk=2)
+        began = ring.now
+        results = kv.put_many(items, raise_on_error=False)
+        assert ring.now - began < 8
+        failing = [keys_on(kv, items, pair) for pair in combinations(slow, 2)]
+        assert results.failed.keys() == set().union(*failing) != set()
+
+
+@THOROUGH
+@pytest.mark.parametrize("fault", ["kill", "slow disk"])
+def test_large_values_of_healthy_nodes_succeed_at_1_mbit_beside_failing_keys(fault):
+    with server_ring(nodes=6, partitions=64) as ring:
+        kv, items = slow_client(ring, sloppy=False), values_of([20_000] * 60)
+        for name in "n1", "n2":
+            ring.kill(name) if fault == "kill" else ring.slow(name, disk=2)
+        ring.advance(10)
+        results = kv.put_many(items, raise_on_error=False)
+        assert results.failed.keys() == keys_on(kv, items, ["n1", "n2"]) != set()
+
+
+@THOROUGH
+def test_postponed_keys_are_bounded_and_each_is_written_once(monkeypatch):
+    monkeypatch.setattr(failing_keys, "POSTPONED_MAX", 20)
+    with server_ring(nodes=6, partitions=64) as ring:
+        kv, items = ring.client(sloppy=False), values_of([10] * 1_000)
+        kv.ping()
+        ring.kill("n1")
+        ring.kill("n2")
+        ring.advance(10)
+        ops = submitted(kv, monkeypatch)
+        results = kv.put_many(items, raise_on_error=False)
+        assert results.failed.keys() == keys_on(kv, items, ["n1", "n2"])
+        puts = [op for op in ops if op.kind is m.Put]
+        assert len(puts) == len({op.key for op in puts}) == len(items)
+        assert any(op.error is None for op in puts[-150:]), "not all failing keys went last"

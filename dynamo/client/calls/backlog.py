@@ -9,7 +9,7 @@ frame that a node has announced (see `core.base.large_messages`).
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Container, Generator
 
 from dynamo.client.calls.pacing import Pacing
 from dynamo.client.protocol.op import NodeState, Op
@@ -21,9 +21,9 @@ WAITS_MAX = 2_048  # enough for one frame from each attempt of the largest windo
 
 
 def wait_for_backlog(
-    pacing: Pacing, since_ms: int, timeout_ms: int
+    pacing: Pacing, since_ms: int, timeout_ms: int, ignored: Container[str]
 ) -> Generator[list[Op], list[Op], int | None]:
-    """Wait for the nodes that have sent anything since `since_ms`.
+    """Wait for the nodes that have sent anything since `since_ms`, except the `ignored` ones.
 
     Return the time taken, or None if none of them has responded.
     """
@@ -31,7 +31,8 @@ def wait_for_backlog(
     free: list[NodeState] = []
 
     def busy_nodes() -> list[NodeState]:
-        return [node for node in pacing.responsive_nodes(since_ms) if node not in free]
+        nodes = pacing.responsive_nodes(since_ms)
+        return [node for node in nodes if node not in free and node.name not in ignored]
 
     for _ in range(WAITS_MAX):
         nodes = busy_nodes()

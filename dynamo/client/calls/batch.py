@@ -3,7 +3,7 @@
 A batch is a flow of lists: it yields the operations to start and receives those that have finished.
 It limits the operations in flight so that neither the client nor the nodes have to shed load, and
 their bytes so that they do not time out on a slow link (see `pacing`). Each flow's timeout starts
-when its first request is sent.
+when its first request is sent. Keys whose replicas are failing go last (see `failing_keys`).
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any
 
 from dynamo.client.calls.backlog import wait_for_backlog
+from dynamo.client.calls.failing_keys import FailingKeys
 from dynamo.client.calls.pacing import BATCH_BYTES as BATCH_BYTES
 from dynamo.client.calls.pacing import TIMEOUTS, ByteWindow, Pacing
 from dynamo.client.calls.results import Results
@@ -51,8 +52,10 @@ class _Batch:
 
     __slots__ = (
         "_bytes",
+        "_failing",
         "_fastest_ms",
         "_held",
+        "_is_postponed",
         "_late",
         "_listings",
         "_lone",
@@ -72,8 +75,17 @@ class _Batch:
         "window",
     )
 
-    def __init__(self, ended: Ended, pacing: Pacing, will_write: bool) -> None:
+    def __init__(
+        self,
+        ended: Ended,
+        pacing: Pacing,
+        will_write: bool,
+        failing: FailingKeys,
+        is_postponed: bool,
+    ) -> None:
         self.ended = ended
+        self._failing = failing
+        self._is_postponed = is_postponed  # whether it runs the keys that `failing` has postponed
         self._pacing = pacing
         self._window_max = min(BATCH_OPS, pacing.options.max_in_flight)
         self.window = float(self._window_max)  # the limit on operations in flight
@@ -98,16 +110,29 @@ class _Batch:
         """Whether operations were late, and others wait to be sent after them."""
         return bool(self._late and (self._held or self._repeats))
 
+    def run(self, flows: Iterator[tuple[Any, Flow[Any]]]) -> Generator[list[Op], list[Op]]:
+        """Run flows until none is active, and no further one can start."""
+        while True:
+            self.start(flows)
+            if self.active:
+                issue, self.issue = self.issue, []
+                self.resume((yield issue))
+            elif self.must_recover:
+                yield from self.recover()
+            else:
+                return
+
     # --- starting operations ------------------------------------------------------------------
 
     def start(self, flows: Iterator[tuple[Any, Flow[Any]]]) -> None:
         """Start the held operations and then new flows, as far as there is room."""
         if self._held and not self._late:
             self._release()
+        failing = self._failing if self._failing.sets and not self._is_postponed else None
         while (self.active < self.window and self._room > self._overhead) or not (
             self.active or self._held or self._repeats
         ):
-            job = next(flows, None)
+            job = next(flows, None) if failing is None else failing.next_job(flows)
             if job is None:
                 break
             key, flow = job
@@ -240,7 +265,7 @@ class _Batch:
             took_ms = oldest.ended_ms - oldest.started_ms
             count = len(finished) - len(others)
             self.byte_window.record(count, sent, received, took_ms, type(oldest.response))
-            self._received = 0
+            self._received = self._failing.sets_in_a_row = 0
             was_resent = oldest.asked_ms > oldest.started_ms and oldest.failure is None
             if was_resent and self.byte_window.was_queued(took_ms):
                 self._late.append(oldest)
@@ -249,6 +274,8 @@ class _Batch:
     def _record_failure(self, op: Op) -> bool:
         """Record an operation that has not succeeded, and return whether it will be repeated."""
         if self.byte_window is None or not op.key:
+            return False
+        if not self._is_postponed and self._failing.explains(op):
             return False
         if isinstance(op.error, QuorumUnavailable):
             self.byte_window.stop_pacing()
@@ -271,7 +298,9 @@ class _Batch:
         # After a successful retry, the node that was asked first may be down.
         since_ms = min(self.byte_window.since_ms if op.error else op.asked_ms for op in late)
         timeout_ms = max(op.deadline_ms - op.started_ms for op in late)
-        waited_ms = yield from wait_for_backlog(self._pacing, since_ms, timeout_ms)
+        waited_ms = yield from wait_for_backlog(
+            self._pacing, since_ms, timeout_ms, self._failing.silent
+        )
         self.byte_window.waited(waited_ms)
         for op in reversed(repeats):
             self._held.appendleft((op, op.deadline_ms - op.started_ms))
@@ -299,16 +328,13 @@ def stream(
 
     With `will_write`, reads get the lower limits of writes, which would queue behind them.
     """
-    state, waiting = _Batch(ended, pacing, will_write), iter(flows)
-    while True:
-        state.start(waiting)
-        if state.active:
-            issue, state.issue = state.issue, []
-            state.resume((yield issue))
-        elif state.must_recover:
-            yield from state.recover()
-        else:
-            break
+    failing, waiting = FailingKeys(pacing, ended), iter(flows)
+    state, postponed_state = _Batch(ended, pacing, will_write, failing, False), None
+    yield from state.run(waiting)
+    while failing.sets and (postponed := failing.take_postponed()):
+        postponed_state = postponed_state or _Batch(ended, pacing, will_write, failing, True)
+        yield from postponed_state.run(iter(postponed))
+        yield from state.run(waiting)
     if state.byte_window is not None:
         state.byte_window.finish()
 

@@ -26,6 +26,7 @@ from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import NodeState, Op
 from dynamo.client.protocol.resends import RETRY_SHARE
+from dynamo.core.cluster.ring import partition_of
 
 BATCH_BYTES = 16 << 20
 REQUEST_BYTES = 64  # besides the key, the context and the values
@@ -104,6 +105,18 @@ class Pacing:
     def round_trip_ms(self) -> int:
         """Return the shortest response time of any node, or 0."""
         return min([node.round_trip_ms for node in self._nodes() if node.round_trip_ms], default=0)
+
+    def replicas(self, key: bytes) -> frozenset[str]:
+        """Return the names of a full key's replicas, or none if the ring is not known."""
+        if self._engine is None or (ring := self._engine.discovery.ring) is None:
+            return frozenset()
+        return frozenset(node.name for node in ring.owners[partition_of(key, ring.partitions)])
+
+    def replica_sets(self) -> list[frozenset[str]]:
+        """Return the distinct results of `replicas`."""
+        if self._engine is None or (ring := self._engine.discovery.ring) is None:
+            return []
+        return [frozenset(node.name for node in owners) for owners in set(ring.owners)]
 
     def _nodes(self) -> list[NodeState]:
         return [] if self._engine is None else list(self._engine.discovery.nodes.values())

@@ -378,9 +378,9 @@ async def keys(database: Database, pattern: bytes) -> Reply:
 
 
 async def flushdb(database: Database, *mode: bytes) -> Reply:
-    if [*map(bytes.upper, mode)] not in ([], [b"SYNC"], [b"ASYNC"]):
+    if (words := [*map(bytes.upper, mode)]) not in ([], [b"SYNC"], [b"ASYNC"]):
         raise syntax_error()
-    await scanning.flush(database)
+    await scanning.flush(database, has_time_limit=words != [b"SYNC"])
     return OK
 
 

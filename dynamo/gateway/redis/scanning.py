@@ -7,6 +7,7 @@ between two leaves, so no key is returned twice.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
 
@@ -21,10 +22,11 @@ from dynamo.core.base.storage_keys import POSITION_BYTES, partition_of_storage_k
 from dynamo.core.cluster.ring import split_key, storage_key
 from dynamo.gateway import limits
 from dynamo.gateway.redis.database import Database
-from dynamo.gateway.redis.replies import refused
+from dynamo.gateway.redis.replies import MAYBE_APPLIED, ReplyError, refused
 
 PAGE_KEYS_MIN, PAGE_KEYS_MAX = 100, 10_000  # each page starts a scan, so small ones are wasteful
 PAGE_MS = 250  # less than the timeouts of clients
+FLUSH_S = 4  # redis-py waits five seconds for a reply
 
 
 async def page(
@@ -82,13 +84,31 @@ def _fetch(walk: ScanWalk, is_finished: Callable[[], bool]) -> Fetch:
         return
 
 
-async def flush(database: Database) -> None:
+async def flush(database: Database, has_time_limit: bool) -> None:
     """Delete every key, even one whose value an increment or a new expiry rewrites meanwhile."""
     view = database.view.with_options(sites=1)
     view._calls.use_one_coordinator()
+    deleted = 0
+
+    def count(total: int) -> None:
+        nonlocal deleted
+        deleted = total
+
     delete = partial(clearing.invalidate, is_number=lambda payload: True)
-    flow = clearing.delete_all(view._calls, "", clearing.RATE, None, _is_plain, delete)
-    await view._driver.run_batch(Binding("delete_all").apply(flow))
+    flow = clearing.delete_all(view._calls, "", clearing.RATE, count, _is_plain, delete)
+    limit_s = max(FLUSH_S, 2 * view._calls.options.timeout_ms / 1_000)
+    try:
+        async with asyncio.timeout(limit_s if has_time_limit else None) as limit:
+            await view._driver.run_batch(Binding("delete_all").apply(flow))
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise ReplyError(
+            f"FLUSHDB stopped at its time limit of {limit_s:g} s, after deleting at least "
+            f"{deleted:,} keys. Run it again to delete the rest, or use FLUSHDB SYNC, which has no "
+            "time limit",
+            MAYBE_APPLIED,
+        ) from None
 
 
 def _is_plain(scanned: ScannedKey) -> bool:
