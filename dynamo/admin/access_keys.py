@@ -13,7 +13,7 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.consequences import Risk
 from dynamo.admin.errors import Refused, Unhealthy
 from dynamo.admin.progress import wait_until
-from dynamo.client.drivers.sockets import key_path, read_key
+from dynamo.client.access_key import key_path, read_key
 from dynamo.client.errors import AccessDenied
 from dynamo.client.formatting import join_words
 from dynamo.core.base import reports

@@ -5,16 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dynamo.admin.changes import choose_contact
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import ProgressCallback, ignore_progress
 from dynamo.admin.usage import bucket_usage
-from dynamo.client.calls import buckets as client_buckets
 from dynamo.client.formatting import key_json
 from dynamo.core.base import reports
 from dynamo.core.base.durations import UNITS_S
+
+if TYPE_CHECKING:
+    from dynamo.client.calls import buckets as client_buckets
 
 Properties = Mapping[str, Any]
 
@@ -60,6 +62,8 @@ def list_buckets(
 
 def bucket_info(bucket: Properties) -> BucketInfo:
     """Convert an item of `list_buckets` for the admin API."""
+    from dynamo.client.calls import buckets as client_buckets  # it imports the whole client
+
     name: str | bytes
     name = raw = bytes.fromhex(bucket["bucket"])
     with suppress(UnicodeDecodeError):

@@ -30,7 +30,7 @@ def connect(
     key file, and defaults to the URL's and then to DYNAMO_KEY. Raises ConfigurationError if an
     argument is invalid. An empty `url` also selects the default, but cannot change the ring.
     """
-    from dynamo.client.drivers.sockets import key_path, read_key
+    from dynamo.client.access_key import key_path, read_key
 
     was_url_empty = url == ""
     if url is None or was_url_empty:

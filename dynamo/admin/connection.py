@@ -186,7 +186,7 @@ class AdminConnection:
     def transport(self) -> AdminTransport:
         """The client for administrative requests to individual nodes."""
         from dynamo.admin.transport import AdminTransport, Pin
-        from dynamo.client.drivers.sockets import key_path, read_key
+        from dynamo.client.access_key import key_path, read_key
 
         self._check_open()
         if self._transport is None:

@@ -20,7 +20,6 @@ from dynamo.admin.survey import (
     survey_live_nodes,
 )
 from dynamo.admin.transport import Denied
-from dynamo.client.api.raw import Raw
 from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import join_words, plural
 from dynamo.core.base import reports
@@ -178,6 +177,8 @@ class LossRecovery:
 
     def _has_old_values(self) -> bool:
         """Whether a value from before a loss is left. It may have been replaced or deleted."""
+        from dynamo.client.api.raw import Raw  # `dynamo status` needs no client
+
         raw = Raw(self._connection.client(timeout=READY_S))
         raw.allow_lost()
         walk = raw.walk()

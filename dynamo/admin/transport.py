@@ -22,7 +22,6 @@ from typing import Any, NamedTuple, cast, overload
 
 import msgspec
 import zmq
-from zmq.utils.monitor import recv_monitor_message
 
 from dynamo.admin.releases import NodeReleases, describe_unsupported
 from dynamo.client.errors import AccessDenied
@@ -347,6 +346,8 @@ class AdminTransport:
         """Wait for the outcome of a handshake. Returns "" if it is inconclusive."""
         if not monitor.poll(_ms(deadline - time.monotonic())):
             return ""
+        from zmq.utils.monitor import recv_monitor_message  # it imports asyncio
+
         event = recv_monitor_message(monitor)["event"]
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             return ACCEPTED

@@ -14,7 +14,6 @@ from dynamo.admin.connection import AdminConnection, Topology
 from dynamo.admin.errors import Unhealthy
 from dynamo.admin.progress import ProgressCallback, ProgressReport, ignore_progress
 from dynamo.client.formatting import join_words
-from dynamo.core.admin.usage import CURSORS_MAX
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import partition_range
 
@@ -108,7 +107,9 @@ def _pages[Page: reports.PartitionPage](
             usable = [name for name in usable if name not in down] or usable
             usable = [name for name in usable if name in local] or usable
             work[usable[partition % len(usable)]].append(cursor)
-        queries = {name: query.about(",".join(work[name][:CURSORS_MAX])) for name in work}
+        queries = {
+            name: query.about(",".join(work[name][: reports.USAGE_CURSORS_MAX])) for name in work
+        }
         replies = connection.transport.status_each(ring.nodes, queries, connection.query_timeout)
         for name in work:
             page = replies.get(name)

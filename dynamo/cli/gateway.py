@@ -204,7 +204,7 @@ def _access_key(shell: Shell) -> str:
 
 def _generated_token(key: str) -> tuple[Tokens, Path]:
     """Return the token that grants the use of an access key file, and the token's file."""
-    from dynamo.client.drivers.sockets import key_path, read_key
+    from dynamo.client.access_key import key_path, read_key
     from dynamo.gateway.access import digest_of
     from dynamo.gateway.token_file import load_token, token_path
 

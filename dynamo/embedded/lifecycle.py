@@ -26,7 +26,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from dynamo.admin.transport import AdminTransport
-from dynamo.client.drivers.sockets import read_key
+from dynamo.client.access_key import read_key
 from dynamo.client.errors import ConfigurationError, ConnectionFailed
 from dynamo.client.origin import after_atexit
 from dynamo.core.base import reports

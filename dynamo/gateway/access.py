@@ -12,8 +12,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from dynamo.client.access_key import read_key
 from dynamo.client.api.aio import AsyncClient
-from dynamo.client.drivers.sockets import read_key
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ConfigurationError
 from dynamo.net.key_files import read_secret

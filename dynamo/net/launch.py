@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from dynamo.core.cluster.launches import CHARS_MAX
+from dynamo.core.base.reports import LAUNCH_CHARS_MAX
 
 # What runs the process. PROGRAM is one that holds its stdin, such as `dynamo.local`.
 SYSTEMD, KUBERNETES, CONTAINER = "systemd", "kubernetes", "container"
@@ -39,13 +39,13 @@ class Launch(msgspec.Struct, frozen=True, omit_defaults=True):
             text = msgspec.json.encode(self).decode()
         except UnicodeError:  # in a file name
             return ""
-        return text if len(text) <= CHARS_MAX else ""
+        return text if len(text) <= LAUNCH_CHARS_MAX else ""
 
 
 def decode_launch(description: str | bytes) -> Launch:
     """Parse an untrusted description. An invalid one gives an unknown launch."""
     try:
-        launch = msgspec.json.decode(description[:CHARS_MAX], type=Launch)
+        launch = msgspec.json.decode(description[:LAUNCH_CHARS_MAX], type=Launch)
     except msgspec.MsgspecError, UnicodeError, TypeError:
         return Launch()
     names = launch.unit, launch.user, launch.hostname, launch.namespace, launch.config, *launch.join

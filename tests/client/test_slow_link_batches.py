@@ -290,7 +290,7 @@ def test_keys_on_slow_disks_do_not_throttle_the_others(size, count, slow):
 @pytest.mark.parametrize("fault", ["kill", "slow disk"])
 def test_large_values_of_healthy_nodes_succeed_at_1_mbit_beside_failing_keys(fault):
     with server_ring(nodes=6, partitions=64) as ring:
-        kv, items = slow_client(ring, sloppy=False), values_of([20_000] * 60)
+        kv, items = slow_client(ring, link="shared", sloppy=False), values_of([20_000] * 60)
         for name in "n1", "n2":
             ring.kill(name) if fault == "kill" else ring.slow(name, disk=2)
         ring.advance(10)

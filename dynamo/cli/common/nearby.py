@@ -162,7 +162,7 @@ def _files() -> list[_NodeFile]:
 
 def _transport(key: str) -> AdminTransport:
     from dynamo.admin.transport import AdminTransport
-    from dynamo.client.drivers.sockets import read_key
+    from dynamo.client.access_key import read_key
 
     return AdminTransport(read_key(key))
 

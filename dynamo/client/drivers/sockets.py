@@ -47,13 +47,13 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
-from pathlib import Path
 from typing import Any
 
 import zmq
 import zmq.backend
 from zmq import zmq_poll
 
+from dynamo.client.access_key import read_key
 from dynamo.client.deadlines import now_ms
 from dynamo.client.errors import ConfigurationError, ConnectionFailed
 from dynamo.client.missing_key import KEY_REQUIRED
@@ -62,7 +62,7 @@ from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.outcomes import NO_SOCKET
 from dynamo.core.base.frames import decode_frame
 from dynamo.core.base.messages import TO_CLIENT, Malformed, Message
-from dynamo.net.key_files import ClientKey, SecretFileError, read_client_key
+from dynamo.net.key_files import ClientKey
 from dynamo.net.resolver import Lookup, is_name, shared_resolver
 
 log = logging.getLogger("dynamo.client")
@@ -113,21 +113,6 @@ def shared_context() -> zmq.Context[zmq.Socket[bytes]]:
         # Keep the parent's, so it is never terminated.
         _contexts.append((ForkCounter.forks, context))
     return _contexts[-1][1]
-
-
-def read_key(path: str) -> ClientKey | None:
-    """Read a client's access key, or return None if `path` is empty. Raises ConfigurationError."""
-    if not path:
-        return None
-    try:
-        return read_client_key(Path(path).expanduser())
-    except SecretFileError as error:
-        raise ConfigurationError(str(error)) from None
-
-
-def key_path(path: str) -> str:
-    """Return a path of the access key file that stays valid if the working directory changes."""
-    return str(Path(path).expanduser().absolute()) if path else ""
 
 
 class Sockets:

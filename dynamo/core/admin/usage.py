@@ -28,7 +28,6 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
-CURSORS_MAX = 128
 PAGE_ROWS = 1_000
 PAGE_BYTES = 4 << 20
 TOP_MAX = 100
@@ -94,7 +93,7 @@ class Usage:
         """Yield one page of live keys, and record the progress in `page`."""
         table = self._cluster.table
         rows = size = 0
-        for cursor in cursors.split(",", CURSORS_MAX)[:CURSORS_MAX]:
+        for cursor in cursors.split(",", reports.USAGE_CURSORS_MAX)[: reports.USAGE_CURSORS_MAX]:
             start = bytes.fromhex(cursor)
             partition = partition_of_storage_key(start)
             if len(start) < 2 or partition >= table.partitions:

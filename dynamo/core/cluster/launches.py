@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import msgspec
 
+from dynamo.core.base.reports import LAUNCH_CHARS_MAX
 from dynamo.core.base.spaces import META
 from dynamo.core.cluster.cluster_state import ClusterState
 
-CHARS_MAX = 600  # a longer description counts as none
 _KEY = b"launches"  # in META: name -> description
 _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
 
@@ -29,7 +29,7 @@ class Launches:
 
     def heard(self, name: str, description: str) -> None:
         """Record the description that a node has sent."""
-        description = description if len(description) <= CHARS_MAX else ""
+        description = description if len(description) <= LAUNCH_CHARS_MAX else ""
         records = self._cluster.records
         # Ignoring unknown nodes keeps this bounded.
         if self._others.get(name, "") != description and name in records:

@@ -73,7 +73,11 @@ def range_limit_counts_deleted_keys(patcher: Patcher) -> None:
 @bug("R4: an unsynced replica does not count", "I18", trigger=WIPED, rare=True)
 def range_counts_unsynced_replica(patcher: Patcher) -> None:
     """The page of a replica that has just lost its disk counts toward R."""
-    patcher.set(Ranges, "_page", lambda self, *page: self._pages.read(*page))
+    patcher.set(
+        Ranges,
+        "_page",
+        lambda self, head, span, value_bytes: self._pages.read(head, span, value_bytes),
+    )
 
 
 @bug("Y11: a write removes its key from the spans", "I18", "N0", trigger=SPANS)

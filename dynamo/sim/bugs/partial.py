@@ -14,13 +14,25 @@ from dynamo.core.cluster.site_links import SiteLinks
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hint_index import HintIndex
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
-from dynamo.sim.bugs.triggers import Trigger
+from dynamo.sim.bugs.triggers import Trigger, scenario_with
 from dynamo.sim.runs.environment import configured
 from dynamo.sim.runs.partial import BAD_NODES, bad_node, busy_link, thin_link
 from dynamo.sim.runs.profiles import calm
 from dynamo.sim.runs.scenario import Draw
 
 bug = BugRegistry("bad-node")
+
+HANGS = scenario_with(
+    "hang",
+    clients=1,
+    nodes=3,
+    weights={"cold": 1},
+    think_ms=400,
+    lanes=24,
+    every_ms=1_200,
+    longest_ms=1_500,
+    load_ms=4_000,
+)
 
 
 def _bad_node(kind: str) -> Trigger:
@@ -106,3 +118,15 @@ def late_put_sent_again(patcher: Patcher) -> None:
 def overload_not_retried(patcher: Patcher) -> None:
     """A call raises Overloaded with most of its timeout left."""
     patcher.set(retries, "LAST_SHARE", 1)
+
+
+@bug("I44: in 0.10.0, a hung node failed calls", "I44", trigger=HANGS, profile="swarm")
+def failover_needs_a_token(patcher: Patcher) -> None:
+    """After a stall has emptied the resend budget, calls do not fail over from a hung node."""
+    patcher.set(retries.Retries, "_is_failover", lambda self, now_ms, op: False)
+
+
+@bug("I44: resends kept a client's link full", "I44", trigger=HANGS, profile="swarm")
+def every_timeout_is_resent(patcher: Patcher) -> None:
+    """Requests are sent again although no node responds."""
+    patcher.set(retries.Retries, "_skips_resend", lambda self, now_ms, op: False)

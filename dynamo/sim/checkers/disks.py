@@ -18,6 +18,7 @@ in `oracle`.
     ReleaseChecker       I33        see `released_values`
     FullDiskChecker      I38        see `full_disks`
     SequenceChecker      I43        see `sequences`
+    RetryChecker         I44        see `retries`
     ConditionalPutChecker  I17      see `conditional_puts`
 """
 
@@ -52,6 +53,7 @@ from dynamo.sim.checkers.lww import LwwChecker
 from dynamo.sim.checkers.ownership import OwnershipChecker
 from dynamo.sim.checkers.peer_releases import PeerReleaseChecker
 from dynamo.sim.checkers.released_values import ReleaseChecker
+from dynamo.sim.checkers.retries import RetryChecker
 from dynamo.sim.checkers.rewrites import check_times
 from dynamo.sim.checkers.sequences import SequenceChecker
 from dynamo.sim.checkers.world_view import ViolationSnapshot, WorldView
@@ -662,5 +664,6 @@ CHECKERS: tuple[type[Checker], ...] = (
     FullDiskChecker,
     ConditionalPutChecker,
     SequenceChecker,
+    RetryChecker,
     PeerReleaseChecker,
 )

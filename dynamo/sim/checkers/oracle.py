@@ -96,6 +96,9 @@ Violations are reported under these ids, each checked in whole or in part:
   I42  whole    an overwrite replaces no value that was stored after it was sent (`overwrites`)
   I43  whole    calls that do not overlap leave the value, type and expiry of a healthy ring, and a
                 `touch` never undoes a delete (`sequences`)
+  I44  whole    a client retries on another replica while one node hangs, and stops resending while
+                all are silent (`retries`)
+  X3   whole    no page or cursor of a scan names a key outside its prefix (`scans`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks; no
                 timestamp is ahead of every node's ring time (`rewrites`)
   G9   end      nodes whose disks are all empty have no ring (`empty_starts`)

@@ -111,9 +111,6 @@ THINK_MS_MAX = 300  # between a read and its write
 HOT_KEY_MS = 300
 CONCURRENT_PUTS = 6
 PUT_REQUESTS_MAX = 3  # of a plain put in a ring without faults
-SCANNED_PARTITIONS_MAX = (
-    64  # a scan queries every replica of every partition; more would swamp the rest
-)
 
 Action = Callable[[SimClient], Lane]
 
@@ -397,9 +394,6 @@ def extend(client: SimClient) -> Lane:
 
 
 def scan_(client: SimClient) -> Lane:
-    if client.world.config.partitions > SCANNED_PARTITIONS_MAX:
-        yield 1
-        return
     client.world.mark("scan begun")
     prefix = b"" if client.rng.random() < 0.3 else full(client.rng.choice(("k", "c", "set")))
     yield from scan(client, prefix)

@@ -1,7 +1,8 @@
 """Runs the production scan and checks that it is complete.
 
 Every key that W replicas acknowledged before the scan began must be yielded exactly once, unless it
-was deleted or has expired. Otherwise, the scan must fail with an error.
+was deleted or has expired. Otherwise, the scan must fail with an error. Some scans are
+continued from their cursor, which may name no key outside the prefix, and nor may a page (X3).
 """
 
 from __future__ import annotations
@@ -12,10 +13,13 @@ from itertools import filterfalse
 
 from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.scan import ScanWalk
+from dynamo.client.calls.scan_cursors import from_cursor
 from dynamo.client.errors import DynamoError
-from dynamo.client.options import Options
+from dynamo.client.options import Level, Options
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import groups
+from dynamo.core.base import messages as m
+from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers import crdts, edits, sequences
 from dynamo.sim.clients.call_contexts import SimulatedBucket, SimulatedCalls, StrictReadCalls
@@ -23,6 +27,7 @@ from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.clients.workload import Lane, SimClient
 
 OPTIONS = Options()
+RESUMED = 0.3  # the share of fetches after which a new scan takes over
 OPAQUE_PREFIXES = crdts.PREFIX, edits.PREFIX, sequences.PREFIX, REPEATS_PREFIX
 
 
@@ -39,11 +44,14 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
     is_default = profile.always_available or profile.via  # the default R must not degrade
     kind = SimulatedCalls if is_default else StrictReadCalls
     calls = SimulatedBucket(client, kind, profile).calls
-    walk = calls.scan_full_keys(prefix, None, None if is_default else "quorum", False)
+    level: Level | None = None if is_default else "quorum"
+    walk = calls.scan_full_keys(prefix, None, level, False)
     scanned: list[bytes] = []
     try:
         while not walk.complete:
-            yield from fetch(walk)
+            for ops in fetch(walk):
+                yield ops
+                _check_pages(client, prefix, ops)
             while (item := walk.take()) is not None:
                 scanned.append(item.full)
                 if item.full.startswith(OPAQUE_PREFIXES):
@@ -53,6 +61,10 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
                 )
                 oracle.shown(item.full, uids, world.now_ms)
                 oracle.unexpired(item.full, uids, began_ms)
+            _check_position(client, prefix, from_cursor(walk.cursor, prefix)[1][1])
+            if not walk.complete and client.rng.random() < RESUMED:
+                world.mark("scan resumed from its cursor")
+                walk = calls.scan_full_keys(prefix, walk.cursor, level, False)
     except DynamoError:
         world.mark("scan gave up")
         return
@@ -61,6 +73,21 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
     order = [ring.storage_key(key, partitions) for key in scanned]
     if order != sorted(order):
         oracle.accuse("I6", prefix, f"a scan by {client.name} returned keys out of order")
+
+
+def _check_pages(client: SimClient, prefix: bytes, ops: list[Op]) -> None:
+    for page in [op.response for op in ops if type(op.response) is m.ScanIs]:
+        _check_position(client, prefix, page.upto)
+        if len(page.stamps) > 1:
+            client.world.mark("scan page spanned partitions")
+        if len(set(page.stamps)) > 1:
+            client.world.mark("scan page had different stamps")
+
+
+def _check_position(client: SimClient, prefix: bytes, position: bytes) -> None:
+    full = full_key_of(position)
+    if not groups.matches(full, prefix) and full in set(client.oracle.keys()):
+        client.oracle.accuse("X3", full, f"a scan of {prefix!r} by {client.name} reveals this key")
 
 
 def fetch(walk: ScanWalk | RangeWalk) -> Generator[list[Op]]:

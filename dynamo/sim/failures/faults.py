@@ -16,6 +16,7 @@ down. Each fault reverts itself unless `heal` does so first.
     pause      the process is paused; its queue fills and its clock keeps running
     freeze     a pause that also stops the monotonic clock, as on a suspended machine
     stall      the process is paused for a third of every `amount_ms`
+    hang       all processes are paused for `amount_ms`, and soon afterwards only this one
     drain      the node is drained, and then returns to service or, with `hold`, is restarted
     downgrade  the node restarts with an earlier release, which may be unsupported, and later with
                this one
@@ -116,6 +117,7 @@ ON_REQUEST = (
     "downgrade",
     "disorder",
     "proxy",
+    "hang",
     *PARTIAL,
 )
 # The faults of calm stretches. These may begin just before a batch, because they act on its step
@@ -218,6 +220,8 @@ def _amount_ms(rng: random.Random, kind: str, for_ms: int) -> int:
         return rng.choice((5, 20, 100, 400))
     if kind in PARTIAL:
         return rng.choice(PARTIAL[kind])
+    if kind == "hang":
+        return rng.choice((300, 300, 1_600))
     if kind == "skew":
         return rng.choice((-1, 1)) * rng.choice((50, 5_000, HOUR_MS, YEAR_MS))
     if kind == "strobe":

@@ -60,6 +60,7 @@ class Nemesis:
             **dict.fromkeys(CRASH_POINTS, self._crash_in_step),
             **dict.fromkeys(PARTIAL, self._impair),
             "stall": self._stall,
+            "hang": self._hang,
             "disorder": self._disorder,
             "drain": self._drain,
             "downgrade": self._downgrade,
@@ -228,6 +229,12 @@ class Nemesis:
         self._world.note_change()
         if self._world.network.conditions is disorder:
             self._world.network.conditions = usual
+
+    def _hang(self, fault: Fault) -> bool:
+        for name in self._world.hosts:
+            self._pause(fault._replace(host=name, for_ms=fault.amount_ms))
+        self._later(fault.amount_ms + self._rng(fault).randrange(1, 200), self._pause, fault)
+        return True
 
     def _stall(self, fault: Fault) -> bool:
         for at_ms in range(0, fault.for_ms, fault.amount_ms):

@@ -220,6 +220,9 @@ OPERATIONS = {
 FAULTS = {
     "crashes": _faults("kill", "before", "after", "sending", "loop", "blackout"),
     "pauses": _faults("pause", "freeze", "slow", "swizzle"),
+    "hung nodes": _feature(
+        env.faults("hang"), workloads.steady_writer, seen="fault hang", chance=0.2
+    ),
     "stalled connections": _faults("proxy", chance=0.3),
     "slow nodes": _faults("slow-disk", "slow-cpu", "lossy", "stall", chance=0.3),
     "busy nodes": _feature(

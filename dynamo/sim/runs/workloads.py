@@ -106,6 +106,12 @@ def chosen_nodes(scenario: Draw, rng: random.Random) -> Draw:
     return _some_clients(scenario, rng, chosen, len(scenario.habits))
 
 
+def steady_writer(scenario: Draw, rng: random.Random) -> Draw:
+    """Add a client whose puts of new keys overlap, also while they time out."""
+    client = ClientProfile({"cold": 1}, think_ms=400, timeout_ms=300, lanes=16)
+    return replace(scenario, habits=(*scenario.habits, client))
+
+
 def dedicated_clients(think_ms: int, lanes: int = 6, **weights: int) -> Change:
     """Add two clients, in different sites if possible, that do nothing but these actions.
 
