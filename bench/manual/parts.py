@@ -11,12 +11,12 @@ from dynamo.bench.results.summary import Json
 
 
 class Run(NamedTuple):
-    """The arguments of `python -m`. A suite saves its result, and a script prints it as JSON."""
+    """The arguments of `python -m` that run a suite."""
 
     command: str
     full_options: str
     fast_options: str
-    # Returns what makes the result unusable. A script exits with an error instead.
+    # Returns what makes the result unusable.
     check: Callable[[Json], str] = lambda result: ""
 
     def words(self, is_fast: bool) -> list[str]:
@@ -87,7 +87,24 @@ PARTS = {
         ],
         tables.slow_reads,
     ),
-    "bulk": Part(0.9, [Run("bench.bulk --json", "100000", "10000")], tables.bulk),
+    "features": Part(
+        7.0,
+        [
+            Run(
+                "bench features",
+                "--repeats 5",
+                "--repeats 1 --only '^(put 100 B|count)$'",
+                checks.workload,
+            ),
+            Run(
+                "bench features --scale 10",
+                "--repeats 3",
+                "--repeats 1 --only '^count$'",
+                checks.workload,
+            ),
+        ],
+        tables.features,
+    ),
     "scale": Part(
         3.8,
         [
@@ -168,11 +185,6 @@ PARTS = {
         ],
         tables.scatter,
     ),
-    "crdts": Part(
-        0.8,
-        [Run("bench.crdts --json", f"{size}", f"{size // 100}") for size in (10_000, 100_000)],
-        tables.crdts,
-    ),
     "gateway": Part(
         1.4,
         [
@@ -184,11 +196,6 @@ PARTS = {
             )
         ],
         tables.gateway,
-    ),
-    "django": Part(
-        0.5,
-        [Run("bench.micro.django_cache --json", "--rounds 10", "--rounds 1")],
-        tables.django_cache,
     ),
 }
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 import signal
@@ -24,13 +23,9 @@ class RunFailed(ValueError):
 
 
 def measure(run: Run, is_fast: bool, folder: Path) -> Json:
-    """Return the checked result of a run. A suite also saves its report and plots in `folder`."""
+    """Return the checked result of a run. It also saves its report and plots in `folder`."""
     words = run.words(is_fast)
-    environment = {"PYTHONPATH": str(ROOT)}
-    if words[0] != "bench":
-        output = _python(words, environment, stdout=subprocess.PIPE)
-        return {"arguments": words[1:], "output": json.loads(output)}
-    _python([*words, "--out", str(folder), "--png"], environment, EXIT_CODES_WITH_RESULT)
+    _python([*words, "--out", str(folder), "--png"])
     if not files.locate(str(folder)).is_file():
         raise RunFailed(f"{shlex.join(words)} saved no result")
     result = files.read(str(folder))
@@ -39,32 +34,26 @@ def measure(run: Run, is_fast: bool, folder: Path) -> Json:
     return result
 
 
-def _python(
-    words: list[str],
-    environment: dict[str, str],
-    exit_codes: tuple[int, ...] = (0,),
-    stdout: int = 2,
-) -> bytes:
-    """Run `python -m WORDS`. Its output is progress, and goes to standard error by default."""
+def _python(words: list[str]) -> None:
+    """Run `python -m WORDS`. Its output is progress, and goes to standard error."""
     print(f"$ python -m {shlex.join(words)}", file=sys.stderr, flush=True)
     unwanted = ("DYNAMO_", "PYTHONDONTWRITEBYTECODE")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(unwanted)}
     with subprocess.Popen(
         [sys.executable, "-m", *words],
         cwd=ROOT,
-        env=inherited | environment,
+        env=inherited | {"PYTHONPATH": str(ROOT)},
         stdin=subprocess.DEVNULL,
-        stdout=stdout,
+        stdout=2,
         process_group=0,  # so that it gets exactly one signal, however this process is stopped
         # A shell that starts this process in the background makes it ignore SIGINT.
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     ) as process:
         try:
-            output, _ = process.communicate()
+            process.wait()
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGINT)
                 process.wait()
-    if process.returncode not in exit_codes:
+    if process.returncode not in EXIT_CODES_WITH_RESULT:
         raise RunFailed(f"{shlex.join(words)} exited with {process.returncode}")
-    return output

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from bench.common import machine
 from bench.common.stores import store
+from bench.features.suite import PACKAGES
 from bench.manual import pages, processes, tables
 from bench.manual.parts import PARTS, commands_table
 from bench.peers.servers import absent
@@ -70,7 +71,7 @@ def _conditions(is_fast: bool) -> Json:
 def _missing() -> list[str]:
     """Return installation instructions, so that a lack shows before the first measurement."""
     programs = {"strace": "strace", "ip": "iproute2", "cc": "gcc"}
-    modules = ("django", "redis", "starlette", "uvicorn", "pip")
+    modules = (*PACKAGES, "pip")
     tools = absent(
         [(program, f"apt-get install {package}") for program, package in programs.items()],
         [(module, module) for module in modules],

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 
 from bench.compare.stats import ratio_and_range
+from bench.features.suite import cpu_ms
 from bench.gateway.suite import IN_FLIGHT, NAMES
 from bench.peers.suite import RATIOS, SHARED, SHARED_PROCESSES
 from bench.soak.checks import last_quarter, second_half
@@ -36,6 +37,9 @@ WORKLOADS = {
     "mixed": "50% puts",
 }
 CONTENDERS = {name: NAMES[name] for name in ("native", "http", "listener", "redis")}
+_API_NAMES = re.compile(
+    r"^dynamo \w+|\w+[_.]\w+|^(add|count|modify|touch)$|FakeClient|(?<=listener: )[A-Z]+"
+)
 COMPARED = ("dynamo", "etcd", "nats")
 
 
@@ -127,21 +131,37 @@ def slow_reads(*results: Json) -> Blocks:
     return {"slow-reads": paragraph(sentence)}
 
 
-def bulk(result: Json) -> Blocks:
-    tasks = {
-        "scan": "a scan whose prefix matches 0.1%",
-        "delete_all": "`delete_all` of 100 keys in another bucket",
-        "export": "export",
-        "import": "import",
-        "refill": "starting and refilling an empty node",
-    }
-    rows = [[text, f"{rounded(result['output'][task])} s"] for task, text in tasks.items()]
-    return {"bulk": table(["task", f"{_size(result)} keys"], rows)}
+def features(result: Json, larger: Json) -> Blocks:
+    """`larger` is a run with `--scale`."""
+    scaled = {row["name"]: row for row in larger["calls"]}
 
+    def cells(row: Json) -> list[str]:
+        peer = "" if row["peer"] == "Redis" else f" ({row['peer']})"
+        return [
+            rounded(cpu_ms(row["ours"])),
+            rounded(row["over_peer"]) + peer if row["peer"] else "",
+        ]
 
-def _size(result: Json) -> str:
-    """Return the size that a script got as its last argument."""
-    return f"{int(result['arguments'][-1]):,}"
+    rows = [
+        [
+            _API_NAMES.sub(r"`\g<0>`", row["name"]),
+            f"{row['size']:,}" if row["size"] else "",
+            rounded(row["ours"]["elapsed_ms"]),
+            *cells(row),
+            *(cells(scaled[row["name"]])[:1] if row["name"] in scaled else [""]),
+        ]
+        for row in result["calls"]
+    ]
+    scale = larger["config"]["scale"]
+    names = [
+        "call",
+        "size",
+        "elapsed",
+        "CPU",
+        "CPU over the peer's",
+        f"CPU at {scale} times the size",
+    ]
+    return {"features": table(names, rows)}
 
 
 def scale(result: Json) -> Blocks:
@@ -304,21 +324,6 @@ def scatter(result: Json) -> Blocks:
     return {"scatter": table(names, rows)}
 
 
-def crdts(*results: Json) -> Blocks:
-    operations = {
-        "set: add one": "set: `add` one",
-        "set: add all": "set: `add` all at once",
-        "set: discard one": "set: `discard` one",
-        "set: read": "set: read",
-        "map: change one": "map: change one field",
-    }
-    rows = [
-        [text, *(" / ".join(map(rounded, each["output"][name][1:])) for each in results)]
-        for name, text in operations.items()
-    ]
-    return {"crdts": table(["entries", *map(_size, results)], rows)}
-
-
 def gateway(result: Json) -> Blocks:
     cells = {(x["operation"], x["contender"], x["in_flight"]): x for x in result["cells"]}
     rows = []
@@ -339,11 +344,3 @@ def gateway(result: Json) -> Blocks:
         "gateway": table(["request", "p50 / p99", "requests/s", "CPU of server / nodes"], rows),
         "batches": f"Over HTTP, one worker also serves {batches} batches of 100 gets a second.",
     }
-
-
-def django_cache(result: Json) -> Blocks:
-    rows = [
-        [backend, *(_p50_and_p99(**times) for times in calls.values())]
-        for backend, calls in result["output"].items()
-    ]
-    return {"django": table(["backend", "get", "set"], rows)}

@@ -66,9 +66,8 @@ def fail_on_django(monkeypatch, error):
 @pytest.mark.parametrize("is_fast", [False, True])
 def test_every_command_of_a_suite_is_valid(is_fast):
     commands = [run.words(is_fast) for part in PARTS.values() for run in part.runs]
-    for program, *words in commands:
-        if program == "bench":
-            assert arguments.parse([*words, "--out", "folder", "--png"]).command == words[0]
+    for _, *words in commands:
+        assert arguments.parse([*words, "--out", "folder", "--png"]).command == words[0]
 
 
 def test_the_methods_page_lists_the_commands_that_run():

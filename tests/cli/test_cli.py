@@ -982,6 +982,19 @@ def test_starting_a_node_imports_neither_rich_nor_the_client() -> None:
     assert "no configuration file" in ran.stderr
 
 
+def test_status_imports_neither_the_client_nor_the_code_of_a_node() -> None:
+    program = (
+        "import sys, dynamo.cli.monitor.status; "
+        "print(sorted(m for m in sys.modules if m.startswith(('asyncio', 'dynamo.client.api', "
+        "'dynamo.client.calls', 'dynamo.client.drivers', 'dynamo.core.coordinator', "
+        "'dynamo.core.rows', 'dynamo.core.cluster.cluster_state'))))"
+    )
+    ran = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=30
+    )
+    assert ran.stdout.strip() == "[]"
+
+
 def test_importing_dynamo_imports_neither_click_nor_rich() -> None:
     program = "import sys, dynamo; print([m for m in ('click', 'rich') if m in sys.modules])"
     ran = subprocess.run(

@@ -83,3 +83,51 @@ def test_merged_siblings_keep_their_expiry():
     state = cv.encode(cv.CrdtState(cv.SET))
     assert merge_crdt_siblings([[2, state, 50], [1, state, 70]])[0][VALUE_EXPIRES_MS] == 70
     assert merge_crdt_siblings([[2, state, 50], [1, state]]) == [[2, state]]
+
+
+@pytest.mark.quick
+def test_discarding_many_integers_searches_for_other_numbers_once(kv):
+    kv.set("s").add(*range(2_000))
+    with patch.object(changes, "_has_one_encoding", wraps=changes._has_one_encoding) as search:
+        kv.set("s").discard(*range(0, 2_000, 2))
+    assert search.call_count == 1
+    assert kv["s"] == set(range(1, 2_000, 2))
+
+
+@pytest.mark.parametrize("size", [0, 3, 2_000])
+def test_reading_a_field_decodes_no_other(kv, size):
+    profile = kv.map("m")
+    assert profile.field("visits") is None
+    with profile as fields:
+        for number in range(size):
+            fields.register(f"field{number}").set(number)
+        fields.counter("visits").increment(2)
+        fields.set("tags").add("tea", 1)
+        fields.flag("beta").enable()
+        fields.register("zero").set(0)
+        fields.map("settings").register("theme").set("dark")
+    whole = profile.value
+    with patch.object(changes, "PLAIN", wraps=changes.PLAIN) as codec:
+        for name in "visits", "tags", "beta", "zero", "settings", "field1", "absent", "":
+            assert profile.field(name) == whole.get(name)
+    assert codec.decode.call_count <= 5
+
+
+def test_reading_a_field_checks_the_name_and_the_type(kv):
+    kv.counter("c").increment()
+    for call in lambda: kv.map("m").field(1), lambda: kv.map("c").field("x"):
+        with pytest.raises(dynamo.WrongType):
+            call()
+
+
+def test_a_field_of_an_asyncio_map_must_be_awaited():
+    async def read(kv):
+        async with kv.map("m") as fields:
+            fields.counter("visits").increment(2)
+        pending = kv.map("m").field("visits")
+        with pytest.raises(dynamo.WrongType):
+            bool(pending)
+        return await pending
+
+    with dynamo.sim.Ring(nodes=3) as ring:
+        assert ring.run_async(read) == [2]

@@ -21,11 +21,15 @@ class PageLimit:
 
     def __init__(self, timeout_ms: int) -> None:
         self._allowed_ms = max(timeout_ms // TIMEOUT_SHARE, 1)
+        self.restart()
+
+    def restart(self) -> None:
+        """Start over, because pages have timed out."""
         self._base_ms = 0
         self.bytes = SLOW_BYTES_PER_MS * self._allowed_ms
 
     def record(self, size: int, took_ms: int) -> None:
-        """Record pages that have arrived, and the latency of the slowest."""
+        """Record pages that have arrived without a retry, and the latency of the slowest."""
         self._base_ms = max(self._base_ms, took_ms - size // SLOW_BYTES_PER_MS)
         affordable = size * self._allowed_ms // max(took_ms - self._base_ms, 1)
         self.bytes = max(self.bytes, min(affordable, GROWTH * size))

@@ -187,6 +187,8 @@ class RangeWalk:
         params, began = RangeParams(self._level, span, value_bytes), self._clock()
         op = Op(m.Range, self._head, self._until(), params, tries=self._options.tries)
         yield [op]
+        if op.sent > 1 or op.error is not None:
+            self._limit.restart()
         if isinstance(op.error, QuorumTimeout) and op.failure is None:
             yield from self._check_release(op)
         page: m.RangeIs = response_of(op)
@@ -201,7 +203,9 @@ class RangeWalk:
         ]
         self.largest = max(page.largest, self.largest if self._keys else 0)
         self._keys.extend(sorted({*page.keys, *expected}, reverse=span.reverse))
-        self._limit.record(page_bytes(page.keys, page.agreed.values()), op.ended_ms - op.started_ms)
+        if op.sent <= 1:
+            size = page_bytes(page.keys, page.agreed.values())
+            self._limit.record(size, op.ended_ms - op.started_ms)
         agreed = {key for key in page.agreed if not self._needs_get(self._head + key)}
         self._agreed = {
             key: Agreed(row, page.acked, op, op.started_ms, began)

@@ -71,6 +71,7 @@ class Listings:
         self.lost: set[int] = set()  # the partitions in which a listing includes a lost range
         self.unreached: set[int] = set()  # those before which a replica has stopped
         self.pages: list[_Page] = []
+        self.was_retried = False  # if so, its latencies may include a backlog
         self.storage_keys: dict[bytes, bytes] = {}  # by full key, since replicas list the same
         self._began = began
 
@@ -121,11 +122,6 @@ class Listings:
                         agreed[key] = Agreed(row, replicas, op, started_ms, began)
         return agreed
 
-    @property
-    def slowest_ms(self) -> int:
-        """The highest latency of any page."""
-        return max([page.op.ended_ms - page.op.started_ms for page in self.pages], default=0)
-
 
 def _last_key(end: Position) -> bytes:
     """Return a bound that no storage key up to a position exceeds, and every later one does."""
@@ -167,17 +163,21 @@ class Pager:
             return
         responses = [page.op.response for page in listings.pages]
         size = sum([page_bytes(response.keys, response.rows) for response in responses])
-        self._limit.record(size, listings.slowest_ms)
+        most = self._rows
+        if not listings.was_retried:
+            self._limit.record(size, max([x.op.ended_ms - x.op.started_ms for x in listings.pages]))
+            most = min(GROWTH * self._rows, ROWS_MAX)
         replicas = max(map(len, listings.stamps.values()))
         rows = sum([response.cost or len(response.keys) for response in responses]) / replicas
-        affordable = int(rows * self._limit.bytes / size) if size else ROWS_MAX
-        self._rows = max(1, min(GROWTH * self._rows, affordable, ROWS_MAX))
+        self._rows = max(1, min(int(rows * self._limit.bytes / size), most)) if size else most
         self._recent_rows /= 2
         self._recent_partitions /= 2
 
-    def restart(self) -> None:
-        """Continue with a small window, because the last one was listed in vain."""
+    def restart(self, listings: Listings) -> None:
+        """Continue with small windows, because this one must be retried."""
+        listings.was_retried = True
         self._rows = min(self._rows, ROWS_MIN)
+        self._limit.restart()
 
     # --- requests -----------------------------------------------------------------------------
 

@@ -1,10 +1,12 @@
 """What Redis commands store in a bucket, and how they treat the data of other clients."""
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 import pytest
 
+from dynamo.client.calls import clearing
 from dynamo.gateway import limits
 from dynamo.gateway.redis import scanning
 from tests.support.servers.redis_client import RedisClient, redis_listener
@@ -180,3 +182,20 @@ def test_flushdb_deletes_only_the_keys_of_its_database(redis, kv):
         *("OK", [], "OK", b"2")
     ]
     assert kv.group("g")["k"] == 3
+
+
+def test_flushdb_reports_its_progress_at_the_time_limit_unless_it_is_sync(ring, kv, monkeypatch):
+    monkeypatch.setattr(clearing, "RATE", 50)
+    monkeypatch.setattr(scanning, "FLUSH_S", 0)
+    kv.put_many({f"k{number}": number for number in range(300)})
+    with (
+        redis_listener(ring.url, {0: kv.name}, timeout=1.5) as started,
+        RedisClient(started.port) as redis,
+    ):
+        error = redis("FLUSHDB")
+        reported = int(re.search(r"at least (\d+) keys", error.text)[1])
+        assert error.code == "MAYBEAPPLIED"
+        assert 0 < reported <= 300 - len(list(kv.scan())) < 300
+        kv.put_many({f"new{number}": number for number in range(60)})
+        assert redis("FLUSHDB", "SYNC") == "OK"  # it takes over three seconds too
+    assert not list(kv.scan())
