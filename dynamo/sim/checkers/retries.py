@@ -57,14 +57,17 @@ class RetryChecker(Checker):
     def _check_failover(
         self, client: EngineEndpoint, op: Op, replicas: tuple[NodeState, ...]
     ) -> None:
-        """A request to a silent node is retried if another replica has responded meanwhile."""
+        """A request to a silent node is retried if another replica has been healthy meanwhile."""
         if len(op.asked) > 1 or op.tries < 2 or op.retry_at_ms >= op.deadline_ms or not op.asked:
             return
         (asked,) = op.asked
         if asked.responded_ms > op.asked_ms:
             return
         for node in replicas:
-            if any(op.asked_ms < at_ms < op.retry_at_ms for at_ms in self._responses[node]):
+            # Each failure of a node sets the time of its next probe.
+            has_failed = node.avoided or max(node.probe_ms, node.outside_ms) > op.asked_ms
+            times = self._responses[node]
+            if not has_failed and any(op.asked_ms < at_ms < op.retry_at_ms for at_ms in times):
                 text = f"{client.name} did not retry on {node.name} while {asked.name} was silent"
                 self.oracle.accuse("I44", op.key, text)
 
