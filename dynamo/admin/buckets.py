@@ -5,18 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo.admin.changes import choose_contact
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import ProgressCallback, ignore_progress
 from dynamo.admin.usage import bucket_usage
+from dynamo.client import bucket_properties
 from dynamo.client.formatting import key_json
 from dynamo.core.base import reports
 from dynamo.core.base.durations import UNITS_S
-
-if TYPE_CHECKING:
-    from dynamo.client.calls import buckets as client_buckets
 
 Properties = Mapping[str, Any]
 
@@ -34,7 +32,7 @@ class BucketInfo:
     """
 
     name: str | bytes
-    properties: client_buckets.Properties
+    properties: bucket_properties.Properties
     keys: int | None
     size: int | None
 
@@ -62,14 +60,12 @@ def list_buckets(
 
 def bucket_info(bucket: Properties) -> BucketInfo:
     """Convert an item of `list_buckets` for the admin API."""
-    from dynamo.client.calls import buckets as client_buckets  # it imports the whole client
-
     name: str | bytes
     name = raw = bytes.fromhex(bucket["bucket"])
     with suppress(UnicodeDecodeError):
         name = raw.decode()
     ttl = None if bucket["ttl_ms"] is None else bucket["ttl_ms"] / 1000
-    properties = client_buckets.Properties(
+    properties = bucket_properties.Properties(
         bucket["conflicts"], bucket["type"], bucket["r"], bucket["w"], ttl
     )
     return BucketInfo(name, properties, bucket.get("keys"), bucket.get("bytes"))

@@ -9,7 +9,7 @@ from dynamo.bulk.rollback import KeySelection, Reverter, SavedKey
 from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.blocking import Client
 from dynamo.client.api.raw import Raw, StoredKey
-from dynamo.client.calls.buckets import Properties
+from dynamo.client.bucket_properties import Properties
 from dynamo.core.base import groups
 from dynamo.core.base.messages import DELETE
 from dynamo.embedded.ring import LocalRing

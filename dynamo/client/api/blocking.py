@@ -25,9 +25,9 @@ from dynamo.client.api.unsupported import (
     only_a_key,
 )
 from dynamo.client.api.watch_iterators import RETRY_FOR, Watch
+from dynamo.client.bucket_properties import Properties
 from dynamo.client.calls import buckets, clearing, conditional, modifying, operations
 from dynamo.client.calls.batch import MISSING, Progress
-from dynamo.client.calls.buckets import Properties
 from dynamo.client.calls.call_context import ReadArgs, WriteArgs, checked_merge
 from dynamo.client.calls.operations import refuse_scan
 from dynamo.client.calls.ranges import span_of
@@ -558,9 +558,9 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         """Return the number of entries that `range` would yield with the same arguments.
 
         `start`, `stop`, `prefix`, `after` and `reverse` select the keys, and `limit` stops the
-        count early. It costs as much as that range: one request for every 256 keys, and one read
-        of each key with its value. The result is not a snapshot, and `timeout` applies to each
-        request. Values are not decoded, and a later put does not count as following a read.
+        count early. It takes one request for every 256 keys, and reads a key only if its replicas
+        differ. The result is not a snapshot, and `timeout` applies to each request. Values are not
+        decoded, and a later put does not count as following a read.
         """
         span = span_of(start, stop, prefix, after, reverse)
         flow = operations.count(self._calls, span, limit, ReadArgs(r=r, timeout=timeout))

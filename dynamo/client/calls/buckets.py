@@ -6,10 +6,11 @@ until every reachable node has them, so the next call can rely on the change.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
+from dynamo.client.bucket_properties import Properties
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.node_requests import WHOLE_RING, status_request
@@ -22,21 +23,6 @@ from dynamo.core.base import messages as m
 
 ROUND_MS = 100  # timeout per node; a node that is down gets the change when it returns
 PAUSE_MS = 10
-
-
-class Properties(NamedTuple):
-    """A bucket's settings, which apply unless a call overrides them. None is the default.
-
-    `conflicts` is "siblings" or "newest" (last write wins). `type` restricts the bucket to one
-    CRDT: "counter", "set", "register", "flag" or "map". `r` and `w` are consistency levels. `ttl`
-    is in seconds.
-    """
-
-    conflicts: str = "siblings"
-    type: str | None = None
-    r: int | str | None = None
-    w: int | str | None = None
-    ttl: float | None = None
 
 
 def read(calls: CallContext) -> Flow[Properties]:
