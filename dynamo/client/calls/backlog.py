@@ -21,7 +21,7 @@ WAITS_MAX = 2_048  # enough for one frame from each attempt of the largest windo
 
 
 def wait_for_backlog(
-    pacing: Pacing, since_ms: int, timeout_ms: int, ignored: Container[str]
+    pacing: Pacing, since_ms: int, timeout_ms: int, ignored: Container[str] = ()
 ) -> Generator[list[Op], list[Op], int | None]:
     """Wait for the nodes that have sent anything since `since_ms`, except the `ignored` ones.
 
