@@ -6,6 +6,7 @@ replication: a single dict holds the data, and responses name the replicas of a 
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from functools import partial
 from itertools import count, islice
 from typing import Any
@@ -18,6 +19,7 @@ from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster import buckets
 from dynamo.core.cluster.items import Properties
 from dynamo.core.cluster.membership_ops import Refusal
@@ -47,6 +49,7 @@ class FakeStore:
 
     def __init__(self) -> None:
         self._rows: dict[bytes, dvv.Clock] = {}
+        self._order: list[bytes] = []  # see `_storage_keys`
         self._properties: dict[str, Properties] = {}
         self._put_ids = 0
         self.written: list[bytes] = []  # keys whose watchers have not been notified yet
@@ -110,23 +113,32 @@ class FakeStore:
             expiry_origin=self._expiry_origin(key, shown, wall_ms),
         )
 
+    def _storage_keys(self) -> list[bytes]:
+        """Return the storage keys of all rows, in order. No row is ever removed."""
+        if len(self._order) < len(self._rows):
+            added = islice(self._rows, len(self._order), None)
+            self._order += [storage_key(key, PARTITIONS) for key in added]
+            self._order.sort()
+        return self._order
+
     def _scan(self, op: Op, wall_ms: int) -> Message:
         """One page of keys with a value, in the ring's order, after `start`."""
-        match, start, limit = op.params.match, op.params.start, op.params.limit
-        rows = sorted((storage_key(key, PARTITIONS), key) for key in self._rows)
-        page = [(storage_key, key) for storage_key, key in rows if storage_key > start]
-        upto = page[limit - 1][0] if len(page) > limit else b""
+        match, limit, order = op.params.match, op.params.limit, self._storage_keys()
+        first = bisect_right(order, op.params.start)
+        page = order[first : first + limit]
+        upto = page[-1] if first + limit < len(order) else b""
         keys = [
             key
-            for _, key in page[:limit]
+            for key in map(full_key_of, page)
             if groups.matches(key, match) and self._live(key, self._rows[key], wall_ms)
         ]
-        return m.ScanIs(req=0, keys=keys, upto=upto, stamp=1, stamps=[1], cost=len(page[:limit]))
+        return m.ScanIs(req=0, keys=keys, upto=upto, stamp=1, stamps=[1], cost=len(page))
 
     def _range(self, head: bytes, span: m.Span, wall_ms: int) -> Message:
         """One page of a group's keys with a value, in order."""
-        low, high = head + span.low, head + span.high
-        rows = sorted((key for key in self._rows if low <= key < high), reverse=span.reverse)
+        group, order = storage_key(head, PARTITIONS), self._storage_keys()
+        inside = order[bisect_left(order, group + span.low) : bisect_left(order, group + span.high)]
+        rows = map(full_key_of, reversed(inside) if span.reverse else inside)
         live = (key[len(head) :] for key in rows if self._live(key, self._rows[key], wall_ms))
         keys = list(islice(live, span.limit))
         return m.RangeIs(req=0, keys=keys, upto=keys[-1] if len(keys) == span.limit else b"")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from base64 import urlsafe_b64decode
 from itertools import islice
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from dynamo.core.coordinator import scanning
 from dynamo.core.coordinator.scanning import Scanning
 from dynamo.core.rows.bucket_summary import SHARD_SHIFT, BucketSummary, tag_of
 from dynamo.sim import Ring
+from dynamo.testing import FakeClient, fakestore
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.simulated.server_timers import server_ring, total
 from tests.support.rings.simulated.slow_links import limit, values_of
@@ -258,8 +260,8 @@ def test_a_cursor_of_the_previous_release_resumes_and_is_not_passed_on(monkeypat
         kv.put_many(numbered(20, "cart:") | numbered(20, "private:"))
         stored = [key for key, _ in ring.world.hosts["n1"].disk.scan(OBJECTS)]
         at = next(at for at in range(10, 40) if b"private:" in stored[at])
-        with monkeypatch.context() as patch:
-            patch.setattr(scan_cursors, "gap_start", lambda storage_key, match: storage_key)
+        with monkeypatch.context() as previous:
+            previous.setattr(scan_cursors, "gap_start", lambda storage_key, match: storage_key)
             cursor = scan_cursors.to_cursor(2, (stored[at][1], stored[at]), b"\x07defaultcart:")
         scan = kv.scan("cart:", after=cursor)
         assert b"private" in decoded(cursor)
@@ -357,3 +359,13 @@ def test_a_distant_client_lists_many_partitions_per_round_trip():
         began = ring.now
         assert values(kv.scan()) == items
         assert ring.now - began < 15 * 0.3
+
+
+def test_a_fake_client_hashes_each_key_once_for_all_its_pages():
+    kv, items = FakeClient(), numbered(1_000)
+    kv.put_many(items)
+    with patch.object(fakestore, "storage_key", wraps=fakestore.storage_key) as hashing:
+        assert values(kv.scan()) == items
+        kv["later"] = 1
+        assert values(kv.scan()) == items | {"later": 1}
+    assert hashing.call_count == len(items) + 1
