@@ -131,3 +131,18 @@ def test_a_field_of_an_asyncio_map_must_be_awaited():
 
     with dynamo.sim.Ring(nodes=3) as ring:
         assert ring.run_async(read) == [2]
+
+
+def test_a_field_with_concurrent_types_reads_as_in_the_whole_map():
+    with dynamo.sim.Ring(nodes=3) as ring:
+        one, other = ring.client(via="n1", w=1), ring.client(via="n2", w=1)
+        one.ping()
+        other.ping()
+        ring.partition(["n1"])
+        with one.map("m") as fields:
+            fields.counter("x").increment(5)
+        with other.map("m") as fields:
+            fields.set("x").add("tea")
+        ring.heal()
+        ring.wait_converged()
+        assert one.map("m").field("x") == one.map("m").value["x"] == {"tea"}

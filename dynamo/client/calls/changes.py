@@ -271,11 +271,12 @@ def field_value(calls: CallContext, key: Key, name: str) -> Flow[Any]:
 
     def search(payload: bytes) -> Any:
         state = packed.decode(payload)
-        fields, store = packed.Branch(cv.MAP, state.store), []
-        for kind in sorted(cv.NAMES):
+        fields = packed.Branch(cv.MAP, state.store)
+        for kind in sorted(cv.NAMES, reverse=True):  # of concurrent types, `value` shows the last
             if stored := fields.get((kind, name)):
-                store += [kind, name, stored]
-        return _shown(key, cv.MAP, packed.encode(state._replace(store=store))).get(name)
+                alone = packed.encode(state._replace(store=[kind, name, stored]))
+                return _shown(key, cv.MAP, alone)[name]
+        return None
 
     return _query(calls, key, cv.MAP, search)
 
