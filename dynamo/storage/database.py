@@ -288,7 +288,9 @@ def _base_options(preallocate: bool, can_flush: bool = True) -> tuple[Options, O
 
 def _table_options(cache_bytes: int) -> BlockBasedOptions:
     table = BlockBasedOptions()
-    table.set_block_cache(Cache(cache_bytes))
+    # Every seek reads the next block of each table, even if that is one large value. The shards of
+    # an LRU cache are too small to keep such a block, so a seek took a millisecond per megabyte.
+    table.set_block_cache(Cache.new_hyper_clock_cache(cache_bytes, 0))  # 0: any size of blocks
     table.set_checksum_type(ChecksumType.crc32c())  # `bit_flips` needs CRC-32C
     # A put of a new key reads first, and the filter shows in 0.5 us that no table has it. Indexes
     # and filters (under 10 bytes per key) stay outside the cache. Inside so small a cache, they
