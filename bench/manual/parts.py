@@ -88,7 +88,7 @@ PARTS = {
         tables.slow_reads,
     ),
     "features": Part(
-        7.0,
+        8.0,
         [
             Run(
                 "bench features",
