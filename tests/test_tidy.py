@@ -105,6 +105,8 @@ FOUNDATIONS = {
     "dynamo.client.traces",
     *(f"dynamo.client.{name}" for name in ("deadlines", "errors", "merge", "options", "origin")),
     "dynamo.client.missing_key",
+    "dynamo.client.access_key",
+    "dynamo.client.bucket_properties",
     *("dynamo.client.formatting", "dynamo.client.parsing", "dynamo.client.unknown_fields"),
 }
 

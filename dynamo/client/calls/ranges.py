@@ -184,7 +184,8 @@ class RangeWalk:
     def _list(self, value_bytes: int) -> Generator[list[Op], list[Op], set[bytes]]:
         """List the next page, and return its keys that are known to have a value."""
         span = replace(self._span, limit=self._wanted())
-        params, began = RangeParams(self._level, span, value_bytes), self._clock()
+        params = RangeParams(r=self._level, span=span, value_bytes=value_bytes)
+        began = self._clock()
         op = Op(m.Range, self._head, self._until(), params, tries=self._options.tries)
         yield [op]
         if op.sent > 1 or op.error is not None:
