@@ -39,7 +39,7 @@ def measured(monkeypatch, tmp_path):
     def part(name):
         return Part(1, [Run(name, "", "")], lambda result: {name: f"Run {result['number']}."})
 
-    names = ["conditions", "environment", "commands", "bulk", "django"]
+    names = ["conditions", "environment", "commands", "features", "gateway"]
     text = "".join(f"<!-- measured: {name} -->\n\nold\ntext\n\nkept\n\n" for name in names)
     (tmp_path / "README.md").write_text(text)
     monkeypatch.setattr(pages, "ROOT", tmp_path)
@@ -52,11 +52,11 @@ def measured(monkeypatch, tmp_path):
     return commands
 
 
-def fail_on_django(monkeypatch, error):
+def fail_on_gateway(monkeypatch, error):
     measure = processes.measure
 
     def failing(run, *rest):
-        if run.command == "django":
+        if run.command == "gateway":
             raise error
         return measure(run, *rest)
 
@@ -78,57 +78,57 @@ def test_only_the_marked_text_is_replaced(measured, tmp_path, capsys):
     assert manual(tmp_path / "out") == 0
     text = (tmp_path / "out/pages/README.md").read_text()
     assert (text.count("old\n"), text.count("kept\n")) == (0, 5)
-    assert marked(tmp_path / "out/pages")["django"] == "Run 2."
+    assert marked(tmp_path / "out/pages")["gateway"] == "Run 2."
     assert "Run 2." in capsys.readouterr().out
-    assert marked(tmp_path)["django"] == "old\ntext"
+    assert marked(tmp_path)["gateway"] == "old\ntext"
 
 
 def test_an_interrupted_run_continues_with_the_unfinished_part(measured, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        fail_on_django(patch, KeyboardInterrupt)
+        fail_on_gateway(patch, KeyboardInterrupt)
         assert manual(tmp_path) == 130
     assert not (tmp_path / "pages").exists()
     assert manual(tmp_path) == 0
-    assert measured == ["bulk", "django"]
+    assert measured == ["features", "gateway"]
 
 
 def test_one_part_can_be_measured_again(measured, tmp_path):
     manual(tmp_path)
-    assert manual(tmp_path, "--only", "bulk") == 0
+    assert manual(tmp_path, "--only", "features") == 0
     blocks = marked(tmp_path / "pages")
-    assert (blocks["bulk"], blocks["django"]) == ("Run 3.", "Run 2.")
+    assert (blocks["features"], blocks["gateway"]) == ("Run 3.", "Run 2.")
 
 
 def test_a_partial_update_keeps_the_other_results_and_their_conditions(measured, tmp_path):
-    assert manual(tmp_path / "out", "--only", "bulk") == 0
+    assert manual(tmp_path / "out", "--only", "features") == 0
     assert not (tmp_path / "out/pages").exists()
-    assert manual(tmp_path / "out", "--only", "bulk", "--partial") == 0
+    assert manual(tmp_path / "out", "--only", "features", "--partial") == 0
     blocks = marked(tmp_path / "out/pages")
-    assert blocks["bulk"] == "Run 2."
-    assert blocks["django"] == blocks["conditions"] == "old\ntext"
+    assert blocks["features"] == "Run 2."
+    assert blocks["gateway"] == blocks["conditions"] == "old\ntext"
 
 
 def test_an_interrupted_repeat_keeps_the_earlier_result(measured, tmp_path, monkeypatch):
     manual(tmp_path)
-    fail_on_django(monkeypatch, KeyboardInterrupt)
-    assert manual(tmp_path, "--only", "django") == 130
+    fail_on_gateway(monkeypatch, KeyboardInterrupt)
+    assert manual(tmp_path, "--only", "gateway") == 130
     assert manual(tmp_path) == 0
 
 
 def test_a_failed_part_leaves_the_pages_unchanged(measured, tmp_path, monkeypatch, capsys):
-    fail_on_django(monkeypatch, processes.RunFailed("wrong data"))
+    fail_on_gateway(monkeypatch, processes.RunFailed("wrong data"))
     assert manual(tmp_path) == 1
-    assert "--only django" in capsys.readouterr().err
+    assert "--only gateway" in capsys.readouterr().err
     assert not (tmp_path / "pages").exists()
 
 
 def test_a_part_from_another_release_is_measured_again(measured, tmp_path):
     manual(tmp_path)
-    record = json.loads((tmp_path / "bulk/part.json").read_text())
+    record = json.loads((tmp_path / "features/part.json").read_text())
     record["conditions"]["dynamo"] = "0.1.0"
-    (tmp_path / "bulk/part.json").write_text(json.dumps(record))
+    (tmp_path / "features/part.json").write_text(json.dumps(record))
     manual(tmp_path)
-    assert measured == ["bulk", "django", "bulk"]
+    assert measured == ["features", "gateway", "features"]
 
 
 @pytest.mark.parametrize("result", [{"valid": False}, {"rows": [{"cpu": {"others_busy": 1e9}}]}])

@@ -661,7 +661,7 @@ def test_list_of_judged_invariants_matches_the_source() -> None:
     folder = Path(bugs.__file__).parent
     files = [file for file in folder.parent.rglob("*.py") if file.parent != folder]
     texts = [file.read_text("utf-8") for file in files if file.stem != "bug_search"]
-    in_source = {number for text in texts for number in re.findall(r'"([IDGL]\d+)"', text)}
+    in_source = {number for text in texts for number in re.findall(r'"([IDGLX]\d+)"', text)}
     assert in_source == set(INVARIANTS)
 
 

@@ -39,7 +39,7 @@ class UsageHints:
     _HOW_TO_CHANGE: ClassVar[str]
 
     def _how_to_read(self) -> str:
-        return "A map's block only writes: read the map with field(name) or .value"
+        return "A map's block only writes: read it with the map's .value or .field(name)"
 
     def _usage(self) -> str:
         return f"{self._HOW_TO_CHANGE}. {self._how_to_read()}"
