@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from dynamo.client.protocol.budget import RESENDS
 from dynamo.client.protocol.op import NodeState, Op
+from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import messages as m
 from dynamo.sim.checkers.checker import Checker
 from dynamo.sim.checkers.world_view import EngineEndpoint, WorldView
@@ -38,11 +39,16 @@ class RetryChecker(Checker):
             lambda: deque(maxlen=RESPONSES_KEPT)
         )
         self._silences: dict[str, _Silence] = {}  # by client
+        self._rings: dict[str, tuple[RoutingTable, int]] = {}  # and since when it has its replicas
 
     def answered(self, client: EngineEndpoint, op: Op) -> None:
         ring = client.engine.discovery.ring
         if ring is None or op.kind not in (m.Put, m.Get) or not op.sent:
             return
+        known, since_ms = self._rings.get(client.name, (ring, op.ended_ms))
+        if known is not ring and known.owners != ring.owners:
+            since_ms = op.ended_ms
+        self._rings[client.name] = ring, since_ms
         for node in ring.nodes:
             times = self._responses[node]
             if not times or times[-1] != node.responded_ms:
@@ -50,7 +56,8 @@ class RetryChecker(Checker):
         is_unanswered = op.error is not None and op.failure is None
         is_restricted = op.pin or client.engine.discovery.via or op.at_most_once or op.sites
         if is_unanswered and op.ended_ms >= op.deadline_ms and not is_restricted:
-            self._check_failover(client, op, ring.owners[op.partition])
+            if since_ms <= op.asked_ms:
+                self._check_failover(client, op, ring.owners[op.partition])
             if op.kind is m.Put and not op.may_degrade:
                 self._check_resends(client, op, max(node.responded_ms for node in ring.nodes))
 
