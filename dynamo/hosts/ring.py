@@ -24,6 +24,9 @@ from dynamo.admin.survey import Survey, describe_versions, survey_any_release
 from dynamo.admin.transport import ACCEPTED, UNKNOWN_KEY, AdminTransport
 from dynamo.backups.fetch import fetch_backups
 from dynamo.backups.sets import verify_backup
+from dynamo.backups.stored import StoredBackup
+from dynamo.backups.stores import find_stores
+from dynamo.backups.table_checks import TableChecks
 from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import join_words, plural
 from dynamo.core.base import reports
@@ -31,8 +34,10 @@ from dynamo.core.cluster.access import ANY_NODE
 from dynamo.hosts.model import HostError, Member, NodeFiles, Placement, RingView, SecretIdentity
 from dynamo.hosts.node_files import parse_key, parse_secret
 from dynamo.net.key_files import ClientKey, KeyPair
+from dynamo.server.backups.manifest import CannotCheck
 from dynamo.server.config import ConfigError, parse_address
 from dynamo.server.security.keyring import PEER, server_keys
+from dynamo.storage.engines import ROCKSDB, EngineMissing, has_rocksdb, require_engine
 
 HANDSHAKE_S = 3.0
 
@@ -123,6 +128,10 @@ class Ring:
 
     def back_up(self, directory: Path, progress: ProgressCallback) -> None:
         """Fetch a backup of all nodes. Raises Unhealthy if it is incomplete."""
+        replies = {} if has_rocksdb() else self._connection.query(reports.STATUS)
+        # 0.10.0, which reports no Python, cannot check a backup for this machine.
+        if names := [x for x, y in replies.items() if y["engine"] == ROCKSDB and "python" not in y]:
+            raise HostError(str(EngineMissing(f"the backup of {join_words(names)} needs RocksDB")))
         result = fetch_backups(self._connection, directory.absolute(), None, BACKUP_S, progress)
         if result.errors:
             reasons = "; ".join(f"{name}: {error}" for name, error in result.errors.items())
@@ -162,9 +171,30 @@ def _handshakes(pair: KeyPair, placement: Placement) -> set[bool]:
 
 def verify(directory: Path, progress: ProgressCallback) -> str:
     """Read a whole backup, and describe it. Raises Unhealthy, or HostError if it cannot be read."""
-    coverage = verify_backup(directory, progress)
-    if coverage.problems:
-        raise Unhealthy(f"the backup in {directory} is not intact: {'; '.join(coverage.problems)}")
-    if coverage.unchecked:
-        raise HostError(f"{directory} could not be checked: {'; '.join(coverage.unchecked)}")
-    return f"The backup is intact, and has {plural(coverage.keys.total(), 'key')}: {directory}"
+    try:
+        require_engine(find_stores(directory).values())
+    except EngineMissing as error:
+        problems, summary = (
+            _check_files(directory, progress, error),
+            "its rows were checked earlier",
+        )
+    else:
+        coverage = verify_backup(directory, progress)
+        if coverage.unchecked and not coverage.problems:
+            raise HostError(f"{directory} could not be checked: {'; '.join(coverage.unchecked)}")
+        problems, summary = coverage.problems, f"has {plural(coverage.keys.total(), 'key')}"
+    if problems:
+        raise Unhealthy(f"the backup in {directory} is not intact: {'; '.join(problems)}")
+    return f"The backup is intact, and {summary}: {directory}"
+
+
+def _check_files(directory: Path, progress: ProgressCallback, missing: EngineMissing) -> list[str]:
+    """Without its engine, verify a backup whose rows were checked when it was fetched."""
+    try:
+        backup = StoredBackup(directory)
+        if not backup.parts or not all("state" in note for note in backup.parts.values()):
+            raise HostError(str(missing))
+        absent = [f"there is no backup of {name}" for name in backup.absent]
+        return absent or backup.find_problems(progress, TableChecks())
+    except (CannotCheck, OSError) as error:
+        raise HostError(f"{directory} could not be checked: {error}") from None

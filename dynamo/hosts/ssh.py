@@ -17,15 +17,19 @@ from typing import IO, NamedTuple
 
 from dynamo.hosts.model import HostError, HostUnreachable, check_plain
 
-SSH_FAILED = 255
+SSH_FAILED, SUDO_REFUSED = 255, 1
 OPTIONS = (
     *("ConnectTimeout=20", "ServerAliveInterval=15", "ControlMaster=auto", "ControlPersist=120"),
     *("RequestTTY=no", "RemoteCommand=none"),
 )
+NEW_OPTIONS = ("StdinNull=no", "SessionType=default", "ForkAfterAuthentication=no")  # OpenSSH 8.7
 SOCKET_DIRECTORY_CHARS_MAX = 70  # a socket's path, with the suffix of `ssh`, is limited to 104
 CLOSE_S = 5
 # A command first waits for those of an interrupted run.
 PRELUDE = "set -e; umask 077; exec 9> /run/dynamo-hosts.lock; flock 9; umask 022; cd /\n"
+# The login shell may be tcsh or fish, in whose quotes these characters are special.
+_ESCAPES = {ord(char): f"\\0{ord(char):03o}" for char in "\n!'\\"}
+_RUN_ESCAPED = ("sh", "-c", 'eval "$(printf %b "$1")"', "sh")
 
 WriteInput = Callable[[IO[bytes]], object]
 AskPassword = Callable[[str], str | None]  # receives the login, and returns None if it cannot ask
@@ -47,12 +51,14 @@ class Connection:
 
     def __init__(self, host: str, user: str, socket: Path) -> None:
         self.host, self.login = host, f"{user}@{host}" if user else host
-        self._ssh = ["ssh"]
-        for option in (*OPTIONS, f'ControlPath="{str(socket).replace("%", "%%")}"'):
-            self._ssh += ["-o", option]
+        self._options = [*OPTIONS, f'ControlPath="{str(socket).replace("%", "%%")}"', *NEW_OPTIONS]
         self._socket = socket
         self._sudo: list[str] = []
         self._password = b""
+
+    @property
+    def _ssh(self) -> list[str]:
+        return ["ssh", *(word for option in self._options for word in ("-o", option))]
 
     @property
     def uses_sudo(self) -> bool:
@@ -64,15 +70,19 @@ class Connection:
         `passwords` is read only as far as sudo needs one.
         """
         result = self._finish(self._spawn("id -u"), None)
+        if result.code and "Bad configuration option" in result.err:  # an older ssh
+            del self._options[-len(NEW_OPTIONS) :]
+            result = self._finish(self._spawn("id -u"), None)
         if result.code:
             raise HostUnreachable(
                 f"cannot log in to {self.login} with SSH: {result.text.rstrip('.')}"
             )
         if result.out.split()[-1:] == ["0"]:
             return
-        self._sudo = ["env", "LANGUAGE=en", "sudo", "-n"]  # the message is examined below
+        self._sudo = ["sudo", "-n"]
         result = self.attempt("true")
-        for password in passwords if result.code and "password" in result.err else ():
+        # Each implementation of sudo has its own message for a missing password.
+        for password in passwords if result.code == SUDO_REFUSED else ():
             # With -k, sudo always reads the password, which thus never reaches the command.
             self._sudo, self._password = ["sudo", "-k", "-S", "-p", ""], f"{password}\n".encode()
             if not (result := self.attempt("true")).code:
@@ -109,7 +119,7 @@ class Connection:
 
     def begin(self, script: str) -> Session:
         """Start shell commands as root, without waiting for other commands on the host."""
-        session = self._spawn(shlex.join([*self._sudo, "sh", "-c", script]))
+        session = self._spawn(shlex.join([*self._sudo, *_RUN_ESCAPED, script.translate(_ESCAPES)]))
         with suppress(BrokenPipeError):
             session.input.write(self._password)
             session.input.flush()

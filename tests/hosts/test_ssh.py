@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
+import shutil
+import subprocess
 from contextlib import closing
 from pathlib import Path
 
@@ -13,13 +16,17 @@ from dynamo.hosts import ssh
 from dynamo.hosts.model import HostError, HostUnreachable
 from tests.support.hosts.stand_in_pip import write_program
 
+REAL_SSH = shutil.which("ssh")
 PROGRAMS = {
-    "ssh": """echo "$*" >> calls
+    "ssh": """printf '%s\\n' "$*" >> calls
+        case "$OLD_SSH $*" in yes*StdinNull*)
+            echo "command-line: line 0: Bad configuration option: stdinnull" >&2; exit 255 ;;
+        esac
         while [ "$1" = -o ]; do shift 2; done
         case $1 in *@*) ;; *) echo "Permission denied (publickey)." >&2; exit 255 ;; esac
-        LOGIN=$1 exec sh -c "$2" """,
+        LOGIN=$1 exec "${LOGIN_SHELL:-sh}" -c "$2" """,
     "id": "case $LOGIN in root@*) echo 0 ;; *) echo 1000 ;; esac",
-    "sudo": """[ "$1" = -k ] || { echo "sudo: a password is required" >&2; exit 1; }
+    "sudo": """[ "$1" = -k ] || { echo "sudo: interactive authentication is required" >&2; exit 1; }
         read -r password; [ "$password" = "open sesame" ] || exit 1
         shift 4; exec "$@" """,
 }
@@ -64,3 +71,29 @@ def test_a_failure_of_sudo_is_named(password):
     hosts = ssh.Connections(["ops"], lambda login: password)
     with closing(hosts), pytest.raises(HostError, match="sudo failed"):
         hosts.to("db1")
+
+
+@pytest.mark.parametrize("shell", ["sh", "tcsh", "fish"])
+def test_a_script_is_independent_of_the_login_shell(monkeypatch, shell):
+    if not shutil.which(shell):
+        pytest.skip(f"needs {shell}")
+    monkeypatch.setenv("LOGIN_SHELL", shell)
+    text = "it's!\n\\n \\\\ $HOME %s é"
+    with closing(ssh.Connections(["ops"], lambda login: "open sesame")) as hosts:
+        script = f"test ! -e absent\nprintf %s {shlex.quote(text)}; cat"
+        assert hosts.to("db1").run(script, lambda stream: stream.write(b"!")) == f"{text}!"
+    assert "\ntest !" not in Path("calls").read_text(), "tcsh rejects a line break in quotes"
+
+
+def test_an_ssh_that_lacks_newer_options_is_used_without_them(monkeypatch):
+    monkeypatch.setenv("OLD_SSH", "yes")
+    with closing(ssh.Connections(["root"], lambda login: None)) as hosts:
+        assert hosts.to("db1").run("echo done") == "done\n"
+
+
+@pytest.mark.skipif(not REAL_SSH, reason="needs ssh")
+def test_the_users_configuration_cannot_close_standard_input(tmp_path):
+    (tmp_path / "config").write_text("StdinNull yes\n")
+    _, *options = ssh.Connection("db1", "root", tmp_path / "socket")._ssh
+    printed = subprocess.check_output([REAL_SSH, "-G", "-F", "config", *options, "db1"], text=True)
+    assert "stdinnull no" in printed.splitlines()

@@ -44,9 +44,7 @@ def test_authentication_join_and_removal_on_four_machines(
     assert "the ring does not know its access key" in refused
     machines.run("keys", "new", "reader", "--allow", "read")
     assert machines.run("get", "greeting", key="reader.key").strip() == "hello"
-    assert "needs the role 'write'" in machines.run(
-        "put", "greeting", "x", key="reader.key", code=1
-    )
+    assert "the role 'write'" in machines.run("put", "greeting", "x", key="reader.key", code=1)
 
     # A fourth machine joins.
     machines.run("config", "init", "--join", "ring/n1.toml", "--hosts", f"{NET}.4")
