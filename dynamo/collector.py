@@ -56,25 +56,41 @@ class Collector:
 
 def _families(metrics: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str, Samples]]:
     clients = metrics.items()
-    requests = [
-        [{"client": name, "kind": kind, "outcome": outcome}, count]
+    yield from _requests("", [({"client": name}, metrics) for name, metrics in clients])
+    by_bucket = [
+        ({"client": name, "bucket": bucket}, counts)
         for name, metrics in clients
-        for kind, outcomes in metrics["requests"].items()
-        for outcome, count in outcomes.items()
+        for bucket, counts in metrics["by_bucket"].items()
     ]
-    yield "dynamo_client_requests", "counter", "Requests by kind and outcome", requests
-    spans = [
-        [{"client": name, "kind": kind}, _buckets(latency), latency["sum"]]
-        for name, metrics in clients
-        for kind, latency in metrics["latency"].items()
-    ]
-    yield "dynamo_client_request_seconds", "histogram", "Request latency", spans
+    yield from _requests("bucket_", by_bucket)
     for kind, names in (("counter", EVENTS), ("gauge", GAUGES)):
         for event, about in names.items():
             samples: Samples = [[{"client": name}, x[event]] for name, x in clients if event in x]
             if samples:
                 yield f"dynamo_client_{event}", kind, about, samples
     yield from _nodes(clients)
+
+
+def _requests(
+    prefix: str, sources: list[tuple[dict[str, str], dict[str, Any]]]
+) -> Iterator[tuple[str, str, str, Samples]]:
+    """Yield the families for the requests and latencies of clients, or of their buckets."""
+    name, by = f"dynamo_client_{prefix}request", prefix.replace("_", ", ")
+    requests = [
+        [labels | {"kind": kind, "outcome": outcome}, count]
+        for labels, metrics in sources
+        for kind, outcomes in metrics["requests"].items()
+        for outcome, count in outcomes.items()
+    ]
+    yield f"{name}s", "counter", f"Requests by {by}kind and outcome", requests
+    latencies = [
+        [labels | {"kind": kind}, _buckets(latency), latency["sum"]]
+        for labels, metrics in sources
+        for kind, latency in metrics["latency"].items()
+        if latency["count"] or not prefix
+    ]
+    about = "Request latency by bucket" if prefix else "Request latency"
+    yield f"{name}_seconds", "histogram", about, latencies
 
 
 def _buckets(latency: dict[str, Any]) -> Samples:

@@ -101,13 +101,33 @@ def register_key(
     body = {"name": name, "public": public, **action}
     nodes = contact.up_among(connection.nodes())
     access_key = send_change(connection, contact, reports.CHANGE_KEY, body)
-    if missing := _await_key(connection, nodes, public):
+    if missing := _await_key(connection, nodes, lambda key: public in key["publics"]):
         effect = f"the new key of {name} has not reached {join_words(missing)}"
         warn(Risk(effect, f"Do not use it until this succeeds: {suggest.command('health')}"))
     return access_key
 
 
-def _await_key(connection: AdminConnection, nodes: Mapping[str, Address], public: str) -> list[str]:
+def change_grants(
+    connection: AdminConnection, name: str, grants: list[list[str]], warn: Callable[[Risk], None]
+) -> reports.AccessKey:
+    """Replace the permissions of a name's keys."""
+    contact = choose_contact(connection)
+    nodes, body = (
+        contact.up_among(connection.nodes()),
+        {"name": name, "do": "allow", "allow": grants},
+    )
+    access_key = send_change(connection, contact, reports.CHANGE_KEY, body)
+    if missing := _await_key(connection, nodes, lambda key: key == access_key):
+        effect = f"{name} still has its old permissions on {join_words(missing)}"
+        warn(Risk(effect, f"That ends once this succeeds: {suggest.command('health')}"))
+    return access_key
+
+
+def _await_key(
+    connection: AdminConnection,
+    nodes: Mapping[str, Address],
+    is_new: Callable[[reports.AccessKey], bool],
+) -> list[str]:
     """Wait up to DISCOVERY_S for the responding nodes to accept a key. Return those that do not.
 
     A node that restarts with a key that only it knows is rejected, and cannot gossip that key.
@@ -117,13 +137,11 @@ def _await_key(connection: AdminConnection, nodes: Mapping[str, Address], public
     def is_accepted() -> bool:
         replies = connection.transport.status(nodes, reports.ACCESS_KEYS, connection.first_timeout)
         missing[:] = sorted(
-            name
-            for name, reply in replies.items()
-            if not any(public in key["publics"] for key in reply["keys"])
+            name for name, reply in replies.items() if not any(map(is_new, reply["keys"]))
         )
         return not missing
 
-    with suppress(AccessDenied):  # a second rotation can revoke the connection's own key
+    with suppress(AccessDenied):  # the change may have affected the connection's own key
         wait_until(is_accepted, DISCOVERY_S, KEY_POLL_S)
     return missing
 

@@ -197,6 +197,7 @@ def describe_backup(note: reports.BackupNote, folder: Path | str) -> reports.Bac
     backup.pop("members", None)
     backup.pop("incarnations", None)
     backup.pop("table_hashes", None)
+    backup.pop("state", None)
     return backup
 
 

@@ -7,10 +7,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from dynamo.admin.bucket_names import bucket_names
 from dynamo.admin.changes import choose_contact
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.errors import Unhealthy
 from dynamo.admin.progress import ProgressCallback, ignore_progress
-from dynamo.admin.usage import bucket_usage
+from dynamo.admin.usage import SILENT, bucket_usage, prefix_usage
 from dynamo.client import bucket_properties
 from dynamo.client.formatting import key_json
 from dynamo.core.base import reports
@@ -27,8 +29,8 @@ NAMES = {"conflicts": "conflicts", "type": "type", "r": "r", "w": "w", "ttl": "t
 class BucketInfo:
     """A bucket and its `properties`. `name` is bytes only if it is not UTF-8.
 
-    `keys` and `size`, in bytes, describe one replica of the data. They are None unless usage was
-    requested.
+    `keys` and `size`, in bytes, describe one replica of the data. They are None unless `usage` or
+    `prefix` was given.
     """
 
     name: str | bytes
@@ -37,25 +39,37 @@ class BucketInfo:
     size: int | None
 
 
-def list_buckets(
-    connection: AdminConnection, usage: bool = False, progress: ProgressCallback = ignore_progress
-) -> list[Properties]:
-    """Return the buckets that have properties.
-
-    With `usage`, add those that hold data, and give each the fields "keys" and "bytes".
-    """
+def configured_buckets(connection: AdminConnection) -> dict[bytes, Properties]:
+    """Return the buckets that have properties."""
     contact = choose_contact(connection)
     reply = connection.transport.status(
         {contact.name: contact.address}, reports.BUCKETS, connection.query_timeout
     ).get(contact.name)
-    buckets = {bytes.fromhex(x["bucket"]): x for x in reply["buckets"]} if reply else {}
-    if not usage:
-        return list(buckets.values())
-    sizes = bucket_usage(connection, progress)
-    return [
-        {**buckets.get(name, default_properties(name)), **sizes.get(name, {"keys": 0, "bytes": 0})}
-        for name in sorted({*buckets, *sizes})
-    ]
+    if not reply:
+        raise Unhealthy(connection.explained(contact.name, f"{contact.name} {SILENT}"))
+    return {bytes.fromhex(x["bucket"]): x for x in reply["buckets"]}
+
+
+def list_buckets(
+    connection: AdminConnection,
+    usage: bool = False,
+    progress: ProgressCallback = ignore_progress,
+    prefix: str | bytes | None = None,
+) -> list[Properties]:
+    """Return the buckets that have data or properties, or those that have keys with `prefix`.
+
+    With `usage` or `prefix`, each has the fields "keys" and "bytes".
+    """
+    buckets = configured_buckets(connection)
+    sizes: Mapping[bytes, Properties]
+    if prefix is not None:
+        sizes = prefix_usage(connection, prefix, progress)
+    elif usage:
+        empty = reports.BucketUsage(keys=0, bytes=0)
+        sizes = dict.fromkeys(buckets, empty) | bucket_usage(connection, progress)
+    else:
+        sizes = {name: {} for name in {*buckets, *bucket_names(connection, progress)}}
+    return [{**buckets.get(x, default_properties(x)), **sizes[x]} for x in sorted(sizes)]
 
 
 def bucket_info(bucket: Properties) -> BucketInfo:

@@ -87,15 +87,22 @@ class AdminClient(RingOperations):
             return predict_availability(self._connection, collect_basic(self._connection), without)
 
     def buckets(
-        self, *, usage: bool = False, progress: ProgressCallback | None = None
+        self,
+        *,
+        usage: bool = False,
+        prefix: str | bytes | None = None,
+        progress: ProgressCallback | None = None,
     ) -> list[BucketInfo]:
-        """Return the buckets that have properties, in order of name.
+        """Return the buckets that have data or properties, in order of name.
 
-        With `usage`, also return every bucket that holds data, with key counts and sizes. This
-        reads one replica of every key, and raises Unhealthy if a partition cannot be read.
+        With `usage`, each has its key count and size, which reads one replica of every key. With
+        `prefix`, a scan finds and measures only the keys and groups that start with it. Raises
+        Unhealthy, or ScanUnavailable with `prefix`, if a partition cannot be read.
         """
+        if not isinstance(prefix, str | bytes | None):
+            raise ConfigurationError(f"prefix must be str or bytes, not {prefix!r}")
         with self._connection.suggestions():
-            buckets = list_buckets(self._connection, usage, progress or ignore_progress)
+            buckets = list_buckets(self._connection, usage, progress or ignore_progress, prefix)
         return [bucket_info(bucket) for bucket in buckets]
 
     def close(self) -> None:

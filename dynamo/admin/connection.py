@@ -175,7 +175,7 @@ class AdminConnection:
         self._check_open()
         self._locate()
         url = self.resolved_url()
-        options = {"timeout": self.timeout, "key": self.key} | options
+        options = {"timeout": self.timeout, "key": self.key, "slow_call": 0} | options
         await_any_address(self.options().seeds)
         client = self._open.enter_context(connect(url, switch_ring=False, **options))
         if self._ring_id is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from typing import Any
 
 from dynamo.admin import key_view, suggest
@@ -12,7 +13,7 @@ from dynamo.admin.errors import Unhealthy
 from dynamo.admin.key_view import Hint, KeyView, NodeVersion, Tombstone, Value
 from dynamo.admin.survey import Survey, query_responding
 from dynamo.client.errors import CodecError
-from dynamo.client.formatting import duration_text, sides_text
+from dynamo.client.formatting import VALUE_CHARS_MAX, duration_text, sibling_texts, sides_text
 from dynamo.core.base import reports
 
 
@@ -35,6 +36,13 @@ def role(version: NodeVersion) -> str:
     if version.is_replica:
         text = f"replica {version.position}"
     return f"{text} ({version.site})" if version.site else text
+
+
+def value_texts(values: Sequence[Value], limit: int = VALUE_CHARS_MAX) -> list[str | None]:
+    """Format values so that they can be told apart. A tombstone or a truncated one gives None."""
+    readable = [x for x in values if not x.tombstone and not x.truncated]
+    texts = iter(sibling_texts([*map(decoded, readable)], limit))
+    return [None if x.tombstone or x.truncated else next(texts) for x in values]
 
 
 def decoded(value: Value) -> Any:
@@ -91,6 +99,8 @@ def _hint_text(hint: Hint) -> str:
 def next_step(view: KeyView, key: str, **where: object) -> str:
     """Suggest a command for a key argument. An explanation follows on a line of its own."""
     if len(view.shown) > 1 and not view.is_crdt:
+        if any(value.truncated for value in view.shown):
+            return f"{suggest.command('siblings', key, **where)}\nThis shows where they differ."
         resolve = suggest.command("resolve", key, pick=1, **where)
         return f"{resolve}\nTo write another value instead, replace --pick 1 with --value VALUE."
     if any(not version.responded for version in view.versions if version.is_replica):

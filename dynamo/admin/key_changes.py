@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dynamo.admin import suggest
-from dynamo.admin.access_keys import list_access_keys, require_key
+from dynamo.admin.access_keys import grants_text, list_access_keys, require_key
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.consequences import Risk, unsafe
 from dynamo.admin.drain import quorum_loss
@@ -140,3 +140,25 @@ def rotation_keeps_old(connection: AdminConnection, name: str, keep_old: bool) -
     way_back = "Give the new key file to every process that has the revoked key"
     connection.accept_risk(Risk(effect, way_back))
     return keep_old
+
+
+def check_new_name(connection: AdminConnection, name: str, grants: list[list[str]]) -> None:
+    """Refuse a second key with other permissions, which a rotation would not give it."""
+    key = _valid_keys(connection).get(name)
+    if key and sorted(key["allow"]) != sorted(grants) and not _has_role(key, NODE):
+        options = [word for grant in grants for word in ("--allow", grants_text([grant]))]
+        raise Refused(
+            f"{name} already has an access key, with the permissions {grants_text(key['allow'])}",
+            then=suggest.command("keys change", name, *options),
+            code="already_exists",
+        )
+
+
+def check_own_admin_role(connection: AdminConnection, name: str, grants: list[list[str]]) -> None:
+    """State the risk of taking the admin role from the key in use. Nodes protect the last one."""
+    keys = _valid_keys(connection)
+    others = [other for other, key in keys.items() if other != name and _has_role(key, ADMIN)]
+    is_own = name in keys and require_key(connection).pair.public in keys[name]["publics"]
+    if is_own and others and all(role != ADMIN for role, *_ in grants):
+        effect = "this takes the admin role from the key in use here"
+        connection.accept_risk(Risk(effect, f"Only {join_words(others, 'or')} can give it back"))

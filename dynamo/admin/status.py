@@ -13,6 +13,7 @@ from dynamo.admin.membership import NOT_JOINED, Membership
 from dynamo.admin.membership import as_json as membership_json
 from dynamo.admin.site_lag import SiteLag
 from dynamo.admin.survey import Survey
+from dynamo.client.formatting import plural
 from dynamo.core.base.messages import SERVING
 
 
@@ -196,3 +197,13 @@ def status_json(
         "findings": [finding.as_json() for finding in health.findings],
         "warnings": [finding.as_json() for finding in health.warnings],
     }
+
+
+def describe_conflicts(survey: Survey) -> str:
+    """Say how many keys have unresolved siblings, as in "at least 3 keys", or return ""."""
+    replies = survey.replies.values()
+    if not (most := max((reply["conflicts"] for reply in replies), default=0)):
+        return ""
+    is_counting = any(reply["conflicts_uncounted"] for reply in replies)
+    is_exact = survey.ring.n == len(survey.ring.nodes) and not is_counting
+    return f"{'' if is_exact else 'at least '}{plural(most, 'key')}"

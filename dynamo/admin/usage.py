@@ -1,20 +1,22 @@
 """Collects bucket sizes and top keys from the nodes (see `core.admin.usage`).
 
-Each partition is read from one synced replica, so the results describe one copy of the data.
+Sizes and top keys come from one synced replica of each partition, so they describe one copy of the
+data. Names come from all replicas.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from heapq import nlargest
 from typing import Literal
 
 from dynamo.admin.connection import AdminConnection, Topology
-from dynamo.admin.errors import Unhealthy
+from dynamo.admin.errors import Refused, Unhealthy
 from dynamo.admin.progress import ProgressCallback, ProgressReport, ignore_progress
 from dynamo.client.formatting import join_words
-from dynamo.core.base import reports
+from dynamo.core.base import groups, reports
+from dynamo.core.base.messages import VALUE_PAYLOAD
 from dynamo.core.cluster.ring import partition_range
 
 KeyOrder = Literal["bytes", "siblings", "conflicts"]
@@ -31,10 +33,31 @@ def bucket_usage(
     totals: dict[bytes, reports.BucketUsage] = {}
     for page in _pages(connection, reports.USAGE, progress):
         for name, part in page["buckets"].items():
-            total = totals.setdefault(bytes.fromhex(name), {"keys": 0, "bytes": 0})
+            total = totals.setdefault(bytes.fromhex(name), _no_usage())
             total["keys"] += part["keys"]
             total["bytes"] += part["bytes"]
     return dict(sorted(totals.items()))
+
+
+def prefix_usage(
+    connection: AdminConnection, prefix: str | bytes, progress: ProgressCallback = ignore_progress
+) -> dict[bytes, reports.BucketUsage]:
+    """Return the number and size of each bucket's keys with a prefix, as a scan finds them."""
+    from dynamo.client.api.raw import Raw
+
+    raw, totals = Raw(connection.client()), defaultdict[bytes, reports.BucketUsage](_no_usage)
+    walk = raw.walk(groups.in_all_buckets(prefix.encode() if isinstance(prefix, str) else prefix))
+    while not walk.complete:
+        for full, row in raw.fetch_values(walk):
+            total = totals[groups.split(full).bucket]
+            total["keys"] += 1
+            total["bytes"] += len(full) + sum(len(value[VALUE_PAYLOAD]) for value in row.values)
+        progress(ProgressReport(STEP, int(walk.share * walk.partitions), walk.partitions))
+    return dict(sorted(totals.items()))
+
+
+def _no_usage() -> reports.BucketUsage:
+    return {"keys": 0, "bytes": 0}
 
 
 def top_keys(
@@ -50,7 +73,7 @@ def top_keys(
     """
     top: list[reports.KeyUsage] = []
     field: Literal["bytes", "siblings"] = "bytes" if by == "bytes" else "siblings"
-    for page in _pages(connection, reports.TOP.about(match.hex()), progress):
+    for page in _pages(connection, reports.TOP.about(_match_text(match)), progress):
         top += [key for key in page["keys"] if by != "conflicts" or key["conflict"]]
         top = nlargest(limit, top, key=lambda key: (key[field], key["key"]))
     return [key for key in top if by == "bytes" or key["siblings"] > 1]
@@ -61,7 +84,8 @@ def hot_keys(
 ) -> tuple[dict[bytes, float], dict[str, str]]:
     """Return requests per second by full key, highest first, and why any node is left out."""
     nodes = connection.nodes()
-    replies = connection.query(reports.HOT.about(match.hex()), nodes)
+    replies = connection.query(reports.HOT.about(_match_text(match)), nodes)
+    _check_supported(replies)
     missing = {name: SILENT for name in nodes if name not in replies}
     if len(missing) == len(nodes):
         raise Unhealthy(f"no node reported its hottest keys: {reasons(missing)}")
@@ -70,6 +94,19 @@ def hot_keys(
         for key, rate in reply["rates"].items():
             rates[bytes.fromhex(key)] += rate
     return dict(sorted(rates.items(), key=lambda item: -item[1])), missing
+
+
+def _match_text(match: bytes) -> str:
+    """The inverse of `core.admin.usage.parse_match`."""
+    return f"*{match[1:].hex()}" if match.startswith(groups.ANY_BUCKET) else match.hex()
+
+
+def _check_supported(replies: Mapping[str, Mapping[str, object]]) -> None:
+    if refused := [name for name, reply in replies.items() if "error" in reply]:
+        raise Refused(
+            f"{join_words(refused)} cannot select a prefix in all buckets",
+            hint="Add --bucket, or upgrade the nodes",
+        )
 
 
 def reasons(nodes: dict[str, str]) -> str:
@@ -111,6 +148,7 @@ def _pages[Page: reports.PartitionPage](
             name: query.about(",".join(work[name][: reports.USAGE_CURSORS_MAX])) for name in work
         }
         replies = connection.transport.status_each(ring.nodes, queries, connection.query_timeout)
+        _check_supported(replies)
         for name in work:
             page = replies.get(name)
             failures[name] = failures[name] + 1 if page is None else 0

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
+from dynamo.backups.coverage import pack_state
 from dynamo.backups.keys import OfflineView
 from dynamo.backups.stores import open_stores, time_of_part
 from dynamo.backups.table_checks import TableChecks
@@ -25,7 +26,8 @@ from dynamo.core.values.records import intact
 from dynamo.server.backups.checksums import describe_file
 from dynamo.server.backups.manifest import DATA, CannotCheck, checksums_of, read_manifest
 from dynamo.server.backups.writing import CORRUPT_EXIT_CODE, NICENESS
-from dynamo.storage.contract import StoreError, StoreUnusable, is_machine_fault
+from dynamo.storage.contract import StoreError, is_machine_fault
+from dynamo.storage.engines import ROCKSDB_PYTHON, EngineMissing
 from dynamo.storage.offline import is_store
 
 if TYPE_CHECKING:
@@ -41,6 +43,7 @@ class NodeCheck(NamedTuple):
     keys: int  # that had a value when the backup was taken, if all rows were read
     problems: list[str]
     unchecked: list[str]
+    state: str = ""  # see `coverage.pack_state`
 
 
 def check_node(
@@ -55,7 +58,7 @@ def check_node(
     `decoded` names the tables whose rows an earlier check has found intact.
     """
     note = note or read_manifest(folder)
-    keys, problems = 0, []
+    keys, problems, state = 0, [], ""
     try:
         problems += check_files(folder, note, progress, checksums)
         if not is_store(folder / DATA):
@@ -66,19 +69,20 @@ def check_node(
             if not _has_intact_new_rows(store, note, decoded, advance):
                 keys, damage = check_rows(store, time_of_part(folder, note), advance)
             problems += damage
+            state = pack_state(store)
             if not damage and store.identity.get("node") != note["node"]:
                 problems.append(f"{store.path} is not the data of {note['node']}")
     except (StoreError, Refused, CannotCheck, OSError, MemoryError) as error:
         if why := why_unchecked(error):
             return NodeCheck(note, keys, problems, [why])
         problems.append(str(error))
-    return NodeCheck(note, keys, problems, [])
+    return NodeCheck(note, keys, problems, [], state)
 
 
 def why_unchecked(error: BaseException) -> str:
     """Describe an error that says nothing about a backup, or return "" for any other."""
-    if isinstance(error, StoreUnusable) and "rocksdict is not installed" in str(error):
-        return "this machine cannot decode RocksDB's tables, because rocksdict is not installed"
+    if isinstance(error, EngineMissing):
+        return f"rocksdict is not installed, and needs Python {ROCKSDB_PYTHON}"
     if isinstance(error, CannotCheck | Refused) or is_machine_fault(error):
         return str(error) or "out of memory"
     return ""
@@ -168,11 +172,11 @@ def check_rows(store: SalvageReader, at_ms: int, advance: Advance) -> tuple[int,
 
 
 def main(folder: str) -> int:
-    """Print the problems of a node's backup, and return the exit code."""
+    """Print the problems of a node's backup or else its state, and return the exit code."""
     if sys.platform != "linux":  # there, it inherits the priority of the backup's thread
         os.nice(NICENESS)
     check = check_node(Path(folder), lambda _: None)
-    print("; ".join(check.problems))
+    print("; ".join(check.problems) or check.state)
     print("; ".join(check.unchecked), file=sys.stderr)
     return CORRUPT_EXIT_CODE if check.problems else int(bool(check.unchecked))
 

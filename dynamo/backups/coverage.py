@@ -8,6 +8,8 @@ must have had the same replicas for it.
 
 from __future__ import annotations
 
+import zlib
+from base64 import b64decode, b64encode
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -26,6 +28,22 @@ if TYPE_CHECKING:
     from dynamo.storage.salvage import SalvageReader
 
 
+Rows = dict[bytes, bytes]
+
+_META_KEYS = (b"synced", b"incarnation", b"former", b"boot")
+
+
+def _state_rows(store: SalvageReader) -> tuple[Rows, Rows]:
+    ring = {key: row for key, row in store.rows(spaces.RING) if key.startswith((b"r/", b"w/"))}
+    meta = {key: store.get(spaces.META, key) for key in (*_META_KEYS, BEGAN_EMPTY)}
+    return ring, {key: row for key, row in meta.items() if row is not None}
+
+
+def pack_state(store: SalvageReader) -> str:
+    """Return a store's `NodeState` as text, for machines that cannot open the store."""
+    return b64encode(zlib.compress(msgspec.msgpack.encode(_state_rows(store)))).decode()
+
+
 class NodeState(NamedTuple):
     """What a node's store records about the ring and about itself."""
 
@@ -39,22 +57,31 @@ class NodeState(NamedTuple):
     @classmethod
     def of(cls, store: SalvageReader) -> NodeState:
         """Read the state. What is unreadable is left out, and therefore covers nothing."""
+        return cls._from_rows(*_state_rows(store))
+
+    @classmethod
+    def unpack(cls, text: str) -> NodeState:
+        """Decode the result of `pack_state`. Raises ValueError."""
+        try:
+            rows = zlib.decompress(b64decode(text))
+        except zlib.error as error:
+            raise ValueError(error) from None
+        return cls._from_rows(*msgspec.msgpack.decode(rows, type=tuple[Rows, Rows]))
+
+    @classmethod
+    def _from_rows(cls, ring: Rows, meta: Rows) -> NodeState:
         items: dict[str, dict[str, Any]] = {"r": {}, "w": {}}
-        for key, row in store.rows(spaces.RING):
+        for key, row in ring.items():
             with suppress(Malformed, ValueError, msgspec.MsgspecError):
                 kind, _, name = key.decode().partition("/")
-                if kind in items:
-                    items[kind][name] = KINDS[kind].parse(msgspec.msgpack.decode(row))
-        synced, incarnation, former, boot = (
-            store.get(spaces.META, key) or b""
-            for key in (b"synced", b"incarnation", b"former", b"boot")
-        )
+                items[kind][name] = KINDS[kind].parse(msgspec.msgpack.decode(row))
+        synced, incarnation, former, boot = (meta.get(key, b"") for key in _META_KEYS)
         incarnations = [incarnation]
         with suppress(msgspec.MsgspecError):
             incarnations += [x for x, _ in msgspec.msgpack.decode(former, type=list[Incarnation])]
         owners = {int(partition): ownership for partition, ownership in items["r"].items()}
-        number, began_empty = int.from_bytes(boot, "big"), store.get(spaces.META, BEGAN_EMPTY)
-        return cls(owners, items["w"], synced, incarnations, number, began_empty is not None)
+        number = int.from_bytes(boot, "big")
+        return cls(owners, items["w"], synced, incarnations, number, BEGAN_EMPTY in meta)
 
     def is_synced(self, partition: int) -> bool:
         """Whether the node's replica of a partition counted toward read quorums."""

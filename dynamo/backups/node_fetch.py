@@ -2,6 +2,9 @@
 
 A file that an earlier command began is continued where it ends. A table that an earlier backup has
 is linked, or copied where that fails. A file with several links is never opened for writing.
+
+If this machine lacks the backup's storage engine, the node checks the rows of the original. Both
+compare the files with the same checksums, so the result also holds for the copy.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import stat
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any, NamedTuple, cast
 
 from dynamo.admin.backup import ask_nodes
@@ -33,9 +36,11 @@ from dynamo.server.backups.download import READ_BYTES_MAX
 from dynamo.server.backups.manifest import DATA, MANIFEST, BackupError
 from dynamo.server.backups.space import require_space
 from dynamo.server.backups.writing import DAMAGED
+from dynamo.storage.engines import ROCKSDB_PYTHON, EngineMissing, require_engine
 
 READ_BYTES_MIN, READ_TRIES = 16 << 10, 3
 READ_S, READ_TIMEOUT_S = 0.5, 20.0  # the size of a read is adjusted so that it takes about READ_S
+CHECK_POLL_S = 0.2
 _HELD_FIELDS = ("path", "id", "bytes_per_s", "disk")  # which are not stored in the note
 
 
@@ -71,6 +76,7 @@ class NodeFetch:
         self._size = 4 * READ_BYTES_MIN
         self._left = dict(held["files"])  # the files that are not complete yet
         self._partial_bytes = 0  # of the first of those
+        self._remote_check: reports.BackupCheck = {}
         self.keep_free_bytes = 0  # on the draft's disk, for the nodes that use it too
         self.total_bytes = sum(file["bytes"] for file in self._left.values())
         self.transferred_bytes = self.reused_bytes = self._complete_bytes = 0
@@ -103,6 +109,21 @@ class NodeFetch:
             sync(self._draft / name)
             self._mark_complete(name)
         sync(self._draft / DATA)
+        try:
+            require_engine([self._draft / DATA])
+        except EngineMissing:
+            self._await_remote_check(on_step)
+
+    def _await_remote_check(self, on_step: Callable[[], None]) -> None:
+        unsupported = reports.BackupCheck(error="the node's release cannot check them either")
+        while not self._remote_check:
+            on_step()
+            reply = json.loads(self._ask(READ_TIMEOUT_S, reports.VERIFY, id=self.held["id"]))
+            if not (check := reply.get("check", unsupported)):
+                sleep(CHECK_POLL_S)
+            self._remote_check = check
+        if "corrupt" in self._remote_check:
+            raise DamagedBackup(self._remote_check["corrupt"])
 
     def _mark_complete(self, name: str) -> None:
         self._partial_bytes = 0
@@ -210,7 +231,13 @@ class NodeFetch:
         if check.problems:
             problems = "; ".join(check.problems)
             raise DamagedBackup(f"the backup failed verification: {problems}. {DAMAGED}")
-        note["rows_checked"] = not check.unchecked
+        unchecked = check.unchecked
+        if state := check.state or self._remote_check.get("state"):
+            note["state"], unchecked = state, []
+        elif "error" in self._remote_check:
+            need = f"this machine needs rocksdict, on Python {ROCKSDB_PYTHON}"
+            unchecked = [f"{need}, and {self._remote_check['error']}"]
+        note["rows_checked"] = not unchecked
         note["table_hashes"] = context.checksums.hashes_of(note["files"].values())
         write_synced(self._draft / MANIFEST, json.dumps(note, indent=1) + "\n", PRIVATE)
-        return check.unchecked
+        return unchecked

@@ -34,12 +34,22 @@ from dynamo.server.backups.manifest import (
     checksums_of,
     read_manifest,
     read_restored,
+    refuse_inside_backup,
 )
 from dynamo.server.config import ConfigError, Settings, is_fileless
 from dynamo.server.security.initial_keys import MissingNodeKey
 from dynamo.server.security.keyring import RingSecret
 from dynamo.storage import StoreError
-from dynamo.storage.engines import AUTO, ROCKSDB, TITLES, choose_engine, engine_of, has_rocksdb
+from dynamo.storage.engines import (
+    AUTO,
+    ROCKSDB,
+    ROCKSDB_ENVIRONMENT,
+    TITLES,
+    choose_engine,
+    engine_of,
+    has_rocksdb,
+    rocksdb_setup,
+)
 from dynamo.storage.locking import copy_permissions, locked
 
 
@@ -57,18 +67,18 @@ def check(backup: Path, manifest: reports.BackupNote, settings: Settings) -> Non
             f"{settings.data_dir} is a mount point, which cannot be replaced: set node.data_dir to "
             f"a directory in it, such as {settings.data_dir / settings.name}"
         )
+    refuse_inside_backup(settings.data_dir)
     _check_engine(backup, settings.engine)
 
 
 def _check_engine(backup: Path, wanted: str) -> None:
-    """`choose_engine` advises a conversion in place, after which a backup fails its checksums."""
     saved = engine_of(backup / DATA)
-    if saved == ROCKSDB and not has_rocksdb():
+    if saved == ROCKSDB and not has_rocksdb():  # so the node could not open the result either
         raise BackupError(
-            f"{backup} is a RocksDB backup, but rocksdict is not installed. Run pip install "
-            "rocksdict on a Python version that it supports. Or run this where rocksdict is "
-            "installed, and use NEW as the node's data directory:\n"
-            f"  dynamo salvage {quote(str(backup))} --into NEW --engine sqlite"
+            f"{backup} is a RocksDB backup, but rocksdict is not installed. Convert a copy to "
+            f"SQLite, and use NEW as the node's data directory:\n{rocksdb_setup()}\n  "
+            f"{ROCKSDB_ENVIRONMENT}/bin/dynamo salvage {quote(str(backup))} --into NEW "
+            "--engine sqlite"
         )
     if saved is not None and wanted not in (AUTO, saved):
         raise BackupError(

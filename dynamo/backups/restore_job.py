@@ -83,7 +83,7 @@ class RestoreJob:
         """
         backup, settings = self.backup, self.settings
         with acting_as(self._owner):  # this starts RocksDB's threads, which later write files
-            _, self.keys, self.problems, unchecked = check_node(backup, progress)
+            _, self.keys, self.problems, unchecked, _ = check_node(backup, progress)
         if unchecked:  # not even `force` may treat it as corrupt
             raise Refused(f"{backup} could not be checked, and was not restored: {unchecked[0]}")
         if self.problems:

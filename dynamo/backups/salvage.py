@@ -86,7 +86,8 @@ def salvage_store(
 
     `engine` defaults to that of the source.
     """
-    from dynamo.server.backups.manifest import MANIFEST
+    from dynamo.server.backups.manifest import MANIFEST, BackupError, refuse_inside_backup
+    from dynamo.storage.engines import AUTO, choose_engine, require_engine
     from dynamo.storage.locking import copy_permissions
     from dynamo.storage.offline import write_store
 
@@ -102,6 +103,12 @@ def salvage_store(
         raise Refused(f"{into} already exists: choose a new directory", code="already_exists")
     if path.resolve() in target.resolve().parents:
         raise Refused(f"{into} is inside the source directory, which must not be modified")
+    try:
+        refuse_inside_backup(into)
+    except BackupError as error:
+        raise Refused(str(error)) from None
+    require_engine([path])
+    choose_engine(target, engine or AUTO)
     check_links(path)
     is_backup = (path.parent / MANIFEST).exists()  # otherwise the result replaces the source
     owner = owner_of(target) if is_backup else owner_of(path, target)

@@ -20,6 +20,7 @@ from dynamo.core.base import groups, reports
 from dynamo.core.values import dvv
 from dynamo.server.backups.manifest import BackupError, CannotCheck, read_manifest
 from dynamo.storage import StoreError
+from dynamo.storage.engines import ROCKSDB_PYTHON, EngineMissing
 
 if TYPE_CHECKING:
     from dynamo.storage.salvage import SalvageReader
@@ -94,9 +95,15 @@ def _states(readers: Mapping[str, SalvageReader]) -> dict[str, NodeState]:
 
 
 def read_states(directory: Path) -> dict[str, NodeState]:
-    """Read the state of each node in a backup. Raises StoreError or a client error."""
-    with open_stores(find_stores(directory), None, False) as readers:
+    """Read the state of each node in a backup. Raises StoreError, BackupError or a client error."""
+    stores = find_stores(directory)
+    with suppress(EngineMissing), open_stores(stores, None, False) as readers:
         return _states(readers)
+    notes = [read_manifest(store.parent) for store in stores.values()]
+    try:
+        return {note["node"]: NodeState.unpack(note["state"]) for note in notes}
+    except KeyError, ValueError:
+        raise CannotCheck(f"that needs rocksdict, on Python {ROCKSDB_PYTHON}") from None
 
 
 def verify_backup(directory: Path, progress: ProgressCallback) -> Coverage:

@@ -99,8 +99,10 @@ def open_stores(
     """Open the stores, keeping temporary files under `near`."""
     from dynamo.net.descriptors import raise_descriptor_limit
     from dynamo.storage import StoreLocked, StoreUnusable
+    from dynamo.storage.engines import require_engine
     from dynamo.storage.offline import open_salvage_reader
 
+    require_engine(stores.values())
     # Silence the store's repair logs; the final summary covers them.
     logging.getLogger("dynamo.storage").addHandler(logging.NullHandler())
     raise_descriptor_limit()

@@ -42,10 +42,10 @@ EMPTY_GZIP_BYTES = 20
 class ExportTotals:
     """Export totals. `resumed` counts the keys written by an earlier run."""
 
-    __slots__ = ("bytes", "keys", "resumed", "siblings")
+    __slots__ = ("bytes", "keys", "resumed", "siblings", "undecoded")
 
     def __init__(self) -> None:
-        self.keys = self.siblings = self.bytes = self.resumed = 0
+        self.keys = self.siblings = self.bytes = self.resumed = self.undecoded = 0
 
 
 class ExportScope(NamedTuple):
@@ -56,9 +56,11 @@ class ExportScope(NamedTuple):
     partitions: int
     match: bytes
     allows_partial: bool = False  # whether partial results are accepted
+    is_readable: bool = False  # such an export is never resumed, and supersedes no file
 
     def info(self) -> dict[str, Any]:
-        return ({"rest": True} if self.allows_partial else {}) | {
+        flags = {"rest": self.allows_partial, "readable": self.is_readable}
+        return {name: True for name in flags if flags[name]} | {
             "cluster": self.cluster,
             "ring": self.tag,
             "partitions": self.partitions,
@@ -109,7 +111,9 @@ class ExportFile:
             self._sums = stack.enter_context(self._open_draft(self._sums_path, "a+b"))
             if not try_lock(self._sums.fileno()):
                 raise Refused(f"another export is writing {self.path}: choose another FILE")
-            if restart or not self.partial.exists():
+            if self._scope.is_readable and not restart and self.partial.exists():
+                self._check()
+            if restart or self._scope.is_readable or not self.partial.exists():
                 self.partial.unlink(missing_ok=True)
                 self._sums.truncate(0)
                 write_synced(self._info, json.dumps(self._scope.info()) + "\n", PRIVATE)
@@ -150,8 +154,8 @@ class ExportFile:
                 "with --r 1, or start over with --restart"
             )
         raise Refused(
-            f"cannot resume: {self.partial} belongs to another export (a different ring, --bucket "
-            "or --prefix). Choose another FILE, or start over with --restart"
+            f"cannot resume: {self.partial} belongs to another export (a different ring, --bucket, "
+            "--prefix or --readable). Choose another FILE, or start over with --restart"
         )
 
     def _resume(self) -> Position | None:
@@ -260,6 +264,8 @@ class ExportFile:
         """Return the risk of replacing the output, unless it is an export that `new` supersedes."""
         if not self.replaces_keys:
             return None
+        if self._scope.is_readable:
+            return replacement_risk(self.path)
         origins: set[ExportOrigin] = set()
         is_export = False
         with (

@@ -4,8 +4,9 @@
     {"bucket": "shop", "key": "z", ..., "export_end": {"keys": 600, "ring": {"name": "shop", ...}}}
 
 They are part of the first and last key's line, so that every line remains a key. "export_end" also
-has "bucket" and "prefix" if the export was limited to one, and "incomplete" if its source may have
-lacked keys. Files without these fields, such as those of releases before 0.7.0, cannot be checked.
+has "bucket" and "prefix" if the export was limited to one, with "" for a prefix in all buckets, and
+"incomplete" if its source may have lacked keys. Files without these fields, such as those of
+releases before 0.7.0, cannot be checked.
 Up to 0.9.0, "ring" and "bucket" were not written, and are ignored.
 """
 
@@ -35,7 +36,9 @@ class ExportOrigin(NamedTuple):
 
     @classmethod
     def of(cls, ring: RingIdentity, match: bytes) -> ExportOrigin:
-        """Return the origin of an export of the full keys that start with `match`."""
+        """Return the origin of an export of the full keys that `match` selects."""
+        if groups.covers_all_buckets(match):
+            return cls(ring, b"", match[1:])
         selected = groups.split(match)
         return cls(ring, selected.bucket, selected.key)
 
@@ -73,7 +76,7 @@ class MarkedOutput:
         summary: dict[str, object] = {"keys": keys}
         if origin.ring:
             summary["ring"] = msgspec.to_builtins(origin.ring)
-        if origin.bucket:
+        if origin.bucket or origin.prefix:
             summary["bucket"] = key_json(origin.bucket)
         if origin.prefix:
             summary["prefix"] = key_json(origin.prefix)
@@ -95,7 +98,7 @@ class MarkerCheck:
         self._lines = self._expected = self._unfinished = 0
         self._is_incomplete = False
         self.prefixes: set[bytes] = set()  # of each finished export; b"" if it has all keys
-        self.prefixes_by_bucket: dict[bytes, set[bytes]] = {}  # the same, by its last key's bucket
+        self.prefixes_by_bucket: dict[bytes, set[bytes]] = {}  # the same; b"" for any bucket
         self.origins: set[ExportOrigin] = set()  # of each finished export
 
     def add(self, fields: Any) -> None:
@@ -110,7 +113,7 @@ class MarkerCheck:
                 self._expected += int(summary["keys"])
                 prefix = parse_name(summary.get("prefix", ""))
                 self.prefixes.add(prefix)
-                bucket = parse_name(fields.get("bucket") or "")
+                bucket = parse_name(summary.get("bucket", fields.get("bucket") or ""))
                 self.prefixes_by_bucket.setdefault(bucket, set()).add(prefix)
                 self._unfinished -= 1
                 self._is_incomplete |= "incomplete" in summary

@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.consequences import OVERWRITE, Risk
@@ -21,6 +22,7 @@ from dynamo.admin.survey import describe_loss, query_responding, survey_live_nod
 from dynamo.backups.ring_identity import running_ring
 from dynamo.bulk.export_file import ExportFile, ExportScope, ExportTotals
 from dynamo.bulk.export_markers import ExportOrigin, MarkedOutput
+from dynamo.bulk.readable import ReadableLines
 from dynamo.bulk.records import format_line
 from dynamo.client.api.raw import Raw
 from dynamo.client.calls.scan import ScanWalk
@@ -28,8 +30,8 @@ from dynamo.client.calls.scan_cursors import Position
 from dynamo.client.errors import AccessDenied, DynamoError
 from dynamo.client.formatting import join_words, plural
 from dynamo.client.options import Level, bucket_name
+from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
-from dynamo.core.base import reports
 from dynamo.core.cluster.ring import full_key
 from dynamo.core.values.context import peek
 
@@ -50,9 +52,13 @@ class ExportJob:
         bucket: str | None,
         prefix: str | bytes | None,
         r: Level | None,
+        is_readable: bool = False,
     ) -> None:
         ring = connection.ring()
-        match = _match(connection, bucket, prefix)
+        if bucket is None and prefix and urlsplit(connection.resolved_url() or "").path[1:]:
+            bucket = connection.options().bucket
+        self.bucket = bucket
+        match = _match(bucket, prefix)
         self._raw = Raw(connection.client(timeout=connection.timeout or CALL_S, tries=CALL_TRIES))
         self._raw.allow_lost()
         self._connection = connection
@@ -62,7 +68,9 @@ class ExportJob:
         self._complete = False
         tag = self._raw.tag()
         self._origin = ExportOrigin.of(running_ring(connection, ring, tag), match)
-        self.scope = ExportScope(ring.cluster, tag, ring.partitions, match, r in (1, "one"))
+        self.scope = ExportScope(
+            ring.cluster, tag, ring.partitions, match, r in (1, "one"), is_readable
+        )
         self.totals = ExportTotals()
         self.gaps: list[str] = []
 
@@ -118,7 +126,9 @@ class ExportJob:
             step = f"exported {walk.share:.0%} of the ring, keys"
             progress(ProgressReport(step, self.totals.keys - self.totals.resumed, None))
 
-        export_keys(self._raw, walk, output.write, self.totals, advance, on_stall)
+        is_readable = self.scope.is_readable  # if so, `output` gets no line to mark
+        write_lines = write if is_readable else output.write
+        export_keys(self._raw, walk, write_lines, self.totals, advance, on_stall, is_readable)
         self.gaps = [*dict.fromkeys(gaps + _ring_gaps(self._connection))]  # it may find corruption
         if walk.has_lost_range:
             self.gaps.append("some key ranges are lost. Values in those may also be outdated")
@@ -165,13 +175,12 @@ def _ring_gaps(connection: AdminConnection) -> list[str]:
     return gaps
 
 
-def _match(connection: AdminConnection, bucket: str | None, prefix: str | bytes | None) -> bytes:
-    """Return the full-key prefix that selects the keys to export."""
-    if bucket is None and not prefix:
-        return b""
-    name = connection.options().bucket if bucket is None else bucket_name("--bucket", bucket)
+def _match(bucket: str | None, prefix: str | bytes | None) -> bytes:
+    """Return the match that selects the keys to export."""
     raw = prefix.encode() if isinstance(prefix, str) else prefix or b""
-    return full_key(name.encode(), raw)
+    if bucket is None:
+        return groups.in_all_buckets(raw)
+    return full_key(bucket_name("--bucket", bucket).encode(), raw)
 
 
 def export_keys(
@@ -181,20 +190,26 @@ def export_keys(
     totals: ExportTotals,
     advance: Advance,
     on_stall: Callable[[DynamoError], None] = lambda error: None,
+    is_readable: bool = False,
 ) -> None:
     """Write a line for every key in the walk.
 
     Calls `advance` with the size of each batch, and `on_stall` with the first error of each stall.
     """
+    readable = ReadableLines()
     while not walk.complete:
         rows = _retry(partial(raw.fetch_values, walk), on_stall)
         lines = []
         for full, row in rows:
-            values = row.values
+            values, identical = row.values, bool(row.identical)
             totals.siblings += len(values)
+            if is_readable:
+                lines.append(readable.line(full, values, identical))
+                continue
             payloads = [value[m.VALUE_PAYLOAD] for value in values]
             ends_ms = [value[m.VALUE_EXPIRES_MS] if len(value) > 2 else 0 for value in values]
-            lines.append(format_line(full, payloads, row.context, ends_ms, bool(row.identical)))
+            lines.append(format_line(full, payloads, row.context, ends_ms, identical))
+        totals.undecoded = readable.undecoded
         text = b"".join(lines)
         write(text)
         totals.keys += len(rows)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.consequences import OTHER_BUCKETS, Risk
-from dynamo.admin.progress import ProgressCallback, ProgressReport
+from dynamo.admin.progress import ProgressCallback, ProgressReport, ignore_progress
 from dynamo.admin.repair import LossRecovery
 from dynamo.bulk.export_markers import MarkerCheck
 from dynamo.bulk.import_items import ImportItem, ItemReader, RecordPosition, RecordProblems
@@ -30,6 +30,7 @@ from dynamo.bulk.importing import (
     unexpired,
 )
 from dynamo.bulk.mapping import FieldOptions, RecordMapper, field_list
+from dynamo.bulk.readable import refuse_readable
 from dynamo.bulk.records import EXPIRED
 from dynamo.bulk.redis_changes import any_differs, has_keys, reimport_risk
 from dynamo.bulk.scratch import scratch_database
@@ -50,6 +51,7 @@ from dynamo.datafiles.rows import TOO_LONG
 
 PROGRESS_ROWS = 500
 READ_STEP = "records read"
+TYPES_STEP = "records examined for their types"
 
 
 class ImportResult(NamedTuple):
@@ -65,12 +67,25 @@ class ImportResult(NamedTuple):
 
 @contextmanager
 def open_import(
-    file: str, bucket: str, reading: ReadOptions, fields: FieldOptions, start: RecordPosition
+    file: str,
+    bucket: str,
+    reading: ReadOptions,
+    fields: FieldOptions,
+    start: RecordPosition,
+    progress: ProgressCallback = ignore_progress,
 ) -> Iterator[ImportJob]:
-    """Open a file, or stdin for "-". `bucket` is for the records that do not name one."""
+    """Open a file, or stdin for "-". `bucket` is for the records that do not name one.
+
+    `progress` reports on the inference of column types, which reads the whole file.
+    """
+
+    def on_examined(count: int) -> None:
+        if not count % PROGRESS_ROWS:
+            progress(ProgressReport(TYPES_STEP, count, None))
+
     reading = replace(reading, key=fields.key or ("key",))
     fields = replace(fields, decimal_comma=reading.decimal_comma)
-    with open_records(file, reading) as source, scratch_database() as scratch:
+    with open_records(file, reading, on_examined) as source, scratch_database() as scratch:
         _check_key_columns(source, reading.key, bool(fields.key))
         mapper = RecordMapper(bucket.encode(), fields, source.table is not None)
         yield ImportJob(source, mapper, start, scratch)
@@ -217,6 +232,7 @@ class ImportJob:
     def _rows(self, progress: ProgressCallback) -> Iterator[Row]:
         markers = self._markers
         for count, row in enumerate(self._source_rows(), 1):
+            refuse_readable(row.value)
             markers.add(row.value)
             yield row
             if not count % PROGRESS_ROWS:
@@ -261,6 +277,9 @@ class ImportJob:
                 label = "backslashes that may be escaped only once"
                 advice = escapes.OLD_CQLSH_ADVICE
             self.warnings.add(label, line, 1, f"found {cell[:60]}. {advice}")
+        for name, line, cell in self.source.mixed_columns:
+            advice = f"found {cell[:40]!r}: correct it, or name the column's type with --types"
+            self.warnings.add(f"column {name!r} has mixed types, so it stays text", line, 1, advice)
         for name in sorted(self._mapper.unseen):
             advice = "check the spelling in the options"
             self.warnings.add(f"no record has the field {name!r}", 1, 1, advice)

@@ -329,7 +329,8 @@ class Importer:
             else:
                 self.same_cluster = True
                 return
-        yield from self._write(item, payload, None)
+        # Unlike a blind put, one with an empty context is not limited by `siblings_max`.
+        yield from self._write(item, payload, b"" if len(item.record.payloads) > 1 else None)
 
     def _write(
         self, item: ImportItem, payload: bytes, context: bytes | None, flags: int = 0

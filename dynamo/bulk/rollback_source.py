@@ -13,6 +13,7 @@ from dynamo.backups.sets import BackupReader
 from dynamo.bulk import records
 from dynamo.bulk.crdt_states import content
 from dynamo.bulk.export_markers import MarkerCheck
+from dynamo.bulk.readable import refuse_readable
 from dynamo.bulk.rollback import KeySelection, SavedKey
 from dynamo.client.api.raw import Stored
 from dynamo.client.formatting import join_words, key_text, time_text
@@ -21,6 +22,7 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.values import dvv
 from dynamo.datafiles import ReadOptions, open_records
 from dynamo.server.backups.manifest import is_one_run, period_of
+from dynamo.storage.engines import require_engine
 
 BUCKETS_LISTED = 1_000
 
@@ -67,6 +69,7 @@ class RollbackSource:
         with open_records(self._name, ReadOptions(record_size_max=self._size_max)) as rows:
             for row in rows:
                 advance(1)
+                refuse_readable(row.value)
                 markers.add(row.value)
                 try:
                     if row.problem:
@@ -99,6 +102,7 @@ class RollbackSource:
 
     def _backup(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
         backup = BackupReader(Path(self._name))
+        require_engine(backup.stores.values())
         self.taken_ms, self.gaps = backup.taken_ms, backup.gaps
         backup.check_files(lambda _: advance(0))
         if backup.unchecked:

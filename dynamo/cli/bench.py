@@ -233,6 +233,8 @@ def _ring_conditions(connection: AdminConnection, ring: Topology, workload: Work
         build = reply and reply.get("build")
         nodes[name] = {
             "durability": reply and reply.get("durability"),
+            "engine": reply and reply.get("engine"),
+            "python": reply and reply.get("python"),
             "version": survey.version(name),
             "compiled": build.endswith("-compiled") if build else None,
         }

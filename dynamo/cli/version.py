@@ -7,6 +7,7 @@ import platform
 
 from dynamo.admin.connection import FIRST_ROUND_S, is_rejection
 from dynamo.admin.survey import Survey, describe_versions, survey_any_release
+from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import escaped, join_words
 
@@ -20,7 +21,8 @@ from dynamo.client.formatting import escaped, join_words
 def version(shell: Shell) -> None:
     """Show the versions of this program, its storage format, its protocol and reachable nodes.
 
-    The build id distinguishes different checkouts with the same version number.
+    The build id distinguishes different checkouts with the same version number. Each node is
+    listed with its Python version and its storage engine.
     """
     from dynamo.core.base.frames import VERSION as PROTOCOL
     from dynamo.core.version import VERSION
@@ -38,7 +40,8 @@ def version(shell: Shell) -> None:
     survey = _ring(shell)
     if shell.json:
         node_versions = survey and {name: survey.version(name) for name in survey.ring.nodes}
-        shell.emit(program | {"nodes": node_versions})
+        runtimes = survey and {name: _runtime(survey, name) for name in survey.ring.nodes}
+        shell.emit(program | {"nodes": node_versions, "runtimes": runtimes})
         return
     shell.print(
         f"dynamo {VERSION} (build {program['build']}), storage format {FORMAT}, "
@@ -49,6 +52,23 @@ def version(shell: Shell) -> None:
     if survey is not None:
         silent = f"; {join_words(survey.unresponsive)}: no response" if survey.unresponsive else ""
         shell.print(escaped(f"Ring {survey.ring.cluster}: {describe_versions(survey)}{silent}"))
+        rows = [
+            (
+                name,
+                survey.version(name) or "–",
+                *(x or "–" for x in _runtime(survey, name).values()),
+            )
+            for name in survey.ring.nodes
+        ]
+        shell.print(show.table(("NODE", "VERSION", "PYTHON", "ENGINE"), rows))
+
+
+def _runtime(survey: Survey, name: str) -> dict[str, str | None]:
+    reply = survey.replies.get(name)
+    return {
+        "python": reply.get("python") if reply else None,
+        "engine": reply["engine"] if reply else None,
+    }
 
 
 def _ring(shell: Shell) -> Survey | None:

@@ -12,8 +12,11 @@ from __future__ import annotations
 
 import base64
 import re
+import sys
 import time
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import IO, TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -95,29 +98,32 @@ def key_json(key: SortKey) -> Any:
     return key if isinstance(key, str | int) else {"datetime": key.isoformat()}
 
 
-def value_json(value: Any, depth: int = 0) -> Any:
-    """Convert a value for JSON. Unsupported types become {"b64": ...} or text."""
-    if depth > DEPTH_SHOWN:
-        return "..."
-    depth += 1
+def scalar_json(value: Any) -> Any:
+    """Convert a value that is no container. Unsupported types become {"b64": ...} or text."""
     if value is None or isinstance(value, bool | int | str):
         return value
     if isinstance(value, float):
         # JSON has no word for these, and Python's "NaN" would break other readers.
         return value if value == value and abs(value) != float("inf") else str(value)
-    if isinstance(value, bytes):
-        return {"b64": base64.b64encode(value).decode()}
+    return {"b64": base64.b64encode(value).decode()} if isinstance(value, bytes) else str(value)
+
+
+def value_json(value: Any, scalar: Callable[[Any], Any] = scalar_json, depth: int = 0) -> Any:
+    """Convert a value for JSON."""
+    if depth > DEPTH_SHOWN:
+        return "..."
+    depth += 1
     if isinstance(value, dict):
-        named = {str(name): value_json(item, depth) for name, item in value.items()}
+        named = {str(name): value_json(item, scalar, depth) for name, item in value.items()}
         if len(named) == len(value):
             return named
         # Keys such as 1 and "1" would collide in a JSON object.
-        return {"pairs": [value_json(pair, depth) for pair in value.items()]}
+        return {"pairs": [value_json(pair, scalar, depth) for pair in value.items()]}
     if isinstance(value, set | frozenset):
-        return sorted((value_json(item, depth) for item in value), key=repr)
+        return sorted((value_json(item, scalar, depth) for item in value), key=repr)
     if isinstance(value, list | tuple):
-        return [value_json(item, depth) for item in value]
-    return str(value)
+        return [value_json(item, scalar, depth) for item in value]
+    return scalar(value)
 
 
 def value_text(value: Any, limit: int = VALUE_CHARS_MAX) -> str:
@@ -131,6 +137,47 @@ def value_text(value: Any, limit: int = VALUE_CHARS_MAX) -> str:
     else:
         text = escaped_json(json.dumps(value_json(value), ensure_ascii=False))
     return text if len(text) <= limit else f"{text[:limit]}... ({len(text):,} characters)"
+
+
+def sibling_texts(values: Sequence[Any], limit: int = VALUE_CHARS_MAX) -> list[str]:
+    """Format the values of a key so that different ones look different.
+
+    Text that could be taken for another type is quoted. A long value is shown from just before
+    the point where it differs from the most similar one.
+    """
+    texts = [_typed_text(value) for value in values]
+    ordered, shown = sorted({*texts}), []
+    for value, text in zip(values, texts, strict=True):
+        at = ordered.index(text)
+        neighbours = ordered[max(0, at - 1) : at] + ordered[at + 1 : at + 2]
+        equal = max((_equal_chars(text, other) for other in neighbours), default=0)
+        types = {type(x) for x, other in zip(values, texts, strict=True) if other == text}
+        shown.append(_excerpt(text, equal, limit) + f" ({type(value).__name__})" * (len(types) > 1))
+    return shown
+
+
+def _equal_chars(one: str, other: str) -> int:
+    return bisect_left(range(len(one)), True, key=lambda at: one[: at + 1] != other[: at + 1])
+
+
+def _excerpt(text: str, at: int, limit: int) -> str:
+    """Shorten a text to about `limit` characters that include position `at`."""
+    if len(text) <= limit:
+        return text
+    margin = limit // 10
+    start, head = (at - margin, f"{text[:margin]} ... ") if at > limit // 2 else (0, "")
+    end = start + limit - len(head)
+    return f"{head}{text[start:end]}{'...' * (end < len(text))} ({len(text):,} characters)"
+
+
+def _typed_text(value: Any) -> str:
+    import json
+
+    if isinstance(value, str):
+        with suppress(ValueError, RecursionError):
+            json.loads(value)
+            return escaped_json(json.dumps(value, ensure_ascii=False))
+    return value_text(value, sys.maxsize)
 
 
 def duration_text(seconds: float) -> str:

@@ -87,6 +87,11 @@ class Options:
     sites: int = DEFAULT
     # Whether a put or delete ignores its caller's earlier reads. It can be set per view.
     plain_writes: bool = False
+    # Whether every single-key call records its trace. It can be set per view.
+    explain: bool = False
+    # Calls that take longer are logged; 0 for none. Keys are omitted: they can be session ids.
+    slow_call_ms: int = 250
+    log_keys: bool = False
 
 
 # --- single values ----------------------------------------------------------------------------
@@ -224,6 +229,10 @@ def _duration_text(name: str, text: str) -> int:
     return seconds_ms(name, round(seconds, 9))
 
 
+def _maybe_duration_text(name: str, text: str) -> int:
+    return 0 if text == "0" else _duration_text(name, text)
+
+
 # name -> (field of Options, parser for Python values, parser for URL text or None if keyword-only)
 _Reader = Callable[[str, Any], Any]
 _OPTIONS: dict[str, tuple[str, _Reader, Callable[[str, str], Any] | None]] = {
@@ -239,6 +248,9 @@ _OPTIONS: dict[str, tuple[str, _Reader, Callable[[str, str], Any] | None]] = {
     "tries": ("tries", _count, _count_text),
     "write_back": ("write_back", _maybe_flag, _flag_text),
     "plain_writes": ("plain_writes", _flag, _flag_text),
+    "explain": ("explain", _flag, _flag_text),
+    "slow_call": ("slow_call_ms", _maybe_seconds_ms, _maybe_duration_text),
+    "log_keys": ("log_keys", _flag, _flag_text),
     "bucket": ("bucket", bucket_name, None),
     "codec": ("codec", _text, _text),
     "site": ("site", _site, _site),
@@ -264,6 +276,7 @@ PER_VIEW = (
     "tries",
     "write_back",
     "plain_writes",
+    "explain",
     "on_context_lost",
 )
 

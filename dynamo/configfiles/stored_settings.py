@@ -32,3 +32,24 @@ def read_stored(settings: Settings) -> StoredRing:
             label, rows = read_space(settings.data_dir, RING)
             return StoredRing(label, fixed_settings.with_stored_n(settings.config, rows), rows)
     return StoredRing(settings.label, settings.config, {})
+
+
+def check_startable(settings: Settings) -> None:
+    """Raise ConfigError if this installation cannot open or create the node's store."""
+    from dynamo.core.base.spaces import RING
+    from dynamo.server.backups.manifest import BackupError, refuse_inside_backup
+    from dynamo.server.config import ConfigError
+    from dynamo.storage import StoreError, StoreMismatch
+    from dynamo.storage.engines import EngineMissing, choose_engine, engine_of
+    from dynamo.storage.offline import read_space
+
+    if settings.durability == "memory":
+        return
+    with suppress(StoreError):  # the node repairs any other fault when it starts
+        try:
+            refuse_inside_backup(settings.data_dir)
+            choose_engine(settings.data_dir, settings.engine)
+            if engine_of(settings.data_dir):
+                read_space(settings.data_dir, RING)  # checks the format
+        except (BackupError, EngineMissing, StoreMismatch) as error:
+            raise ConfigError(str(error)) from None

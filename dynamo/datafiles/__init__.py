@@ -5,7 +5,8 @@
             print(row.line, row.problem or row.value)
 
 Start with `reader`. `source` decompresses and decodes, `json_rows` and `csv_rows` parse, and
-`cells` converts CSV cells to types. `dialects` converts the typed JSON of other databases.
+`cells` converts CSV cells to types, and `column_types` infers those. `dialects` converts the typed
+JSON of other databases.
 `escapes` handles backslashes in CSV, and `wrappers` recognises records inside a JSON object.
 """
 

@@ -138,6 +138,14 @@ class CsvTable:
         """The line and text of a cell that seems to need other `escapes`, once it is read."""
         return self._detector.example
 
+    @property
+    def auto_columns(self) -> list[str]:
+        """The columns in which each cell gets its own type, until `set_types` is called."""
+        return [name for name, kind in self._types.items() if kind == "auto"]
+
+    def set_types(self, types: dict[str, str]) -> None:
+        self._types |= types
+
     def _column_types(self) -> dict[str, str]:
         asked = dict(self._options.types)
         others = asked.pop("*", "text")
@@ -251,7 +259,11 @@ class CsvTable:
             if "\\" not in cell:
                 continue
             if not style:
-                if cell != escapes.NULL or self._types.get(name, "auto") == "auto":
+                if cell != escapes.NULL or self._types.get(name) in (
+                    None,
+                    "auto",
+                    cells.INFERRED_TEXT,
+                ):
                     self._detector.add(self._line, cell, record)
                 continue
             if style == escapes.CQLSH:
@@ -279,7 +291,7 @@ class CsvTable:
                 typed[name] = cells.convert(text[name], kind, decimal_comma, is_certain)
             except ValueError as error:
                 return Row(line, None, 0, f"column {name!r} is not of type {kind}", str(error))
-            is_text = kind == "auto" and typed[name] is text[name]
+            is_text = kind in ("auto", cells.INFERRED_TEXT) and typed[name] is text[name]
             cell = text[name].strip()
             if is_text and (about := advice.about_number(cell, decimal_comma, not is_certain)):
                 warning = f"a number with separators stays text in column {name!r}"

@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
 from typing import IO
 
+from dynamo.datafiles.column_types import MixedColumn, infer_types
 from dynamo.datafiles.csv_rows import DELIMITERS, CsvTable
 from dynamo.datafiles.json_rows import (
     SCAN_OUTPUT,
@@ -47,6 +50,7 @@ class Records:
         self._may_be_wrapped = not (redis or options.records or SCAN_OUTPUT.match(source.head))
         self.is_empty = not source.head.strip()
         self.table: CsvTable | None = None
+        self.mixed_columns: list[MixedColumn] = []  # among those with the type "auto"
         self._rows: Iterable[Row]
         with self._decoding():
             if self.format == "jsonl":
@@ -89,14 +93,41 @@ class Records:
 
 @contextmanager
 def open_records(
-    file: str | os.PathLike[str], options: ReadOptions | None = None
+    file: str | os.PathLike[str],
+    options: ReadOptions | None = None,
+    on_examined: Callable[[int], object] = lambda count: None,
 ) -> Iterator[Records]:
-    """Open a file, or stdin for "-". Raises OSError and DataFileError."""
-    if file == "-":
-        yield Records(sys.stdin.buffer, options or ReadOptions())
-    else:
-        with open(file, "rb") as stream:
-            yield Records(stream, options or ReadOptions(), os.fspath(file))
+    """Open a file, or stdin for "-". Raises OSError and DataFileError.
+
+    If a column has the type "auto", this reads the whole file first, and calls `on_examined` with
+    the number of each record.
+    """
+    options, name = options or ReadOptions(), "" if file == "-" else os.fspath(file)
+    with ExitStack() as stack:
+        stream = stack.enter_context(open(name, "rb")) if name else sys.stdin.buffer
+        if "auto" not in options.types.values():
+            yield Records(stream, options, name)
+            return
+        if not stream.seekable():
+            pipe, stream = stream, stack.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(pipe, stream)
+            stream.seek(0)
+        start, examined = stream.tell(), Records(stream, options, name)
+        names = examined.table.auto_columns if examined.table else []
+        types, mixed = infer_types(_readable_rows(examined, on_examined) if names else (), names)
+        stream.seek(start)
+        records = Records(stream, options, name)
+        if records.table:
+            records.table.set_types(types)
+        records.mixed_columns = mixed
+        yield records
+
+
+def _readable_rows(records: Records, on_row: Callable[[int], object]) -> Iterator[Row]:
+    with suppress(DataFileError):  # it is raised when the file is read again
+        for count, row in enumerate(records, 1):
+            on_row(count)
+            yield row
 
 
 def _detect(head: str, name: str, options: ReadOptions) -> str:

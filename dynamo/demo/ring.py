@@ -90,7 +90,7 @@ class DemoRing:
             self.addresses = {node["name"]: _address(node["address"]) for node in status["nodes"]}
             self._transport, self.key_file = self.ring._transport, self.ring._key_file
             self.owners = self._owners()
-            self.kv: Client = opened.enter_context(self.ring.client(timeout=CALL_S))
+            self.kv: Client = opened.enter_context(self.ring.client(timeout=CALL_S, slow_call=0))
             self.traffic = opened.enter_context(Traffic(self.ring, self.records.cities))
             self._open = opened.pop_all()
         return self
@@ -201,7 +201,9 @@ class DemoRing:
 
         wait_until(is_detected, CALL_S, 0.1)  # until then, each failure would take a timeout
         failed = 0
-        with self.ring.client(small[0], timeout=CALL_S, always_available=always_available) as kv:
+        with self.ring.client(
+            small[0], timeout=CALL_S, slow_call=0, always_available=always_available
+        ) as kv:
             carts = kv.bucket("carts", merge=dynamo.merge.union)
             for number in range(TRIAL_CARTS):
                 try:
@@ -233,7 +235,7 @@ class DemoRing:
     def _write_side(self, names: tuple[str, ...], item: str, before: Any) -> SideWrite:
         via = next(name for name in names if name not in self.down)
         value = [*before.siblings[0], item]
-        with self.ring.client(via=via, timeout=CALL_S) as client:
+        with self.ring.client(via=via, timeout=CALL_S, slow_call=0) as client:
             written: Written = client.put(CART, value, context=before.context)
         return SideWrite(via, value, written.acked_by, written.stand_ins)
 

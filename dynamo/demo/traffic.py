@@ -131,8 +131,8 @@ class Traffic:
         self._names = list(cities)
         # A random key prefix separates this run from earlier runs on the same --path.
         self._run = random.SystemRandom().randrange(16**4)
-        self._writer = ring.client(timeout=TIMEOUT_S, merge=latest)
-        self._reader = ring.client(timeout=TIMEOUT_S)
+        self._writer = ring.client(timeout=TIMEOUT_S, slow_call=0, merge=latest)
+        self._reader = ring.client(timeout=TIMEOUT_S, slow_call=0)
         self._going, self._over = threading.Event(), threading.Event()
         self._lock = threading.Lock()
         self._failed = self._stale = self._wrong = self._in_flight = 0

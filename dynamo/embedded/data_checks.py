@@ -9,7 +9,14 @@ from shlex import quote
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.osutil.file_owners import OwnershipError, check_may_write, chown_advice
-from dynamo.storage.engines import ROCKSDB, conversion_commands, engine_of, is_rocksdb_installed
+from dynamo.storage.engines import (
+    ROCKSDB,
+    ROCKSDB_PYTHON,
+    conversion_commands,
+    engine_of,
+    is_rocksdb_installed,
+    rocksdb_setup,
+)
 
 DATA = "data"
 
@@ -64,8 +71,7 @@ def check_nodes(path: Path, names: Sequence[str]) -> None:
     stores = [path / name / DATA for name, engine in engines.items() if engine == ROCKSDB]
     if stores and not is_rocksdb_installed():
         raise ConfigurationError(
-            f"the ring at {path} uses RocksDB, but rocksdict is not installed. Run pip install "
-            "rocksdict on a Python version that it supports. Or convert the ring to SQLite, by "
-            "running this where rocksdict is installed:\n  "
+            f"the ring at {path} uses RocksDB, but rocksdict is not installed. Run this program "
+            f"with Python {ROCKSDB_PYTHON}, or convert the ring to SQLite:\n{rocksdb_setup()}\n  "
             + "\n  ".join(conversion_commands(store) for store in stores)
         )

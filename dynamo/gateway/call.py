@@ -8,9 +8,10 @@ from typing import Any
 from starlette.types import Receive
 
 from dynamo.client.api.aio import AsyncBucket, AsyncClient
+from dynamo.client.encoding import json_text
 from dynamo.core.base import sort_keys
 from dynamo.core.base.sort_keys import SortKey
-from dynamo.gateway import fields, json_text, limits, parameters, values
+from dynamo.gateway import fields, limits, parameters, values
 from dynamo.gateway.conditions import Conditions
 from dynamo.gateway.limits import Budget
 from dynamo.gateway.metrics import WorkerMetrics

@@ -15,9 +15,9 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from dynamo.client.calls.results import Entry
-from dynamo.client.encoding import codec
+from dynamo.client.encoding import codec, json_text
 from dynamo.client.formatting import key_json, value_json
-from dynamo.gateway import fields, json_text, limits, messagepack, schemas
+from dynamo.gateway import fields, limits, messagepack, schemas
 from dynamo.web.responses import HttpError
 
 JSON, TEXT, BYTES = "application/json", "text/plain", "application/octet-stream"

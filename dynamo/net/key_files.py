@@ -45,6 +45,8 @@ def write_secret(path: Path, fields: Mapping[str, str], replace: bool = False) -
 
 def check_secret_replaceable(path: Path) -> None:
     """Raise SecretFileError unless a secret file can be replaced. Changes nothing."""
+    if os.path.isfile(path.resolve().with_name("backup.json")):
+        raise SecretFileError(f"{path} is part of a backup, which must not be changed: use a copy")
     try:
         check_replaceable(path.resolve())
     except OSError as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import platform
 import random
 import shutil
 import time
@@ -14,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
-from dynamo.core.admin.usage import Usage
+from dynamo.core.admin.usage import Usage, parse_match
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import ProcessInfo
 from dynamo.core.base.spaces import RING
@@ -24,7 +25,7 @@ from dynamo.core.node import Node
 from dynamo.osutil import log_queue
 from dynamo.server.backups import download as backup_download
 from dynamo.server.backups import writing as backup
-from dynamo.server.backups.manifest import BackupError
+from dynamo.server.backups.manifest import BackupError, refuse_inside_backup
 from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import COLD_START_VARIABLE, Settings
@@ -46,7 +47,7 @@ from dynamo.server.startup.bootstrap_request import BootstrapRequests
 from dynamo.server.startup.memory_check import MemoryCheck
 from dynamo.server.startup.start_check import StartCheck
 from dynamo.server.upkeep import Upkeep
-from dynamo.storage import Store, open_store
+from dynamo.storage import Store, StoreUnusable, open_store
 from dynamo.storage.disk_store import DiskStore
 
 log = logging.getLogger("dynamo.server")
@@ -153,8 +154,9 @@ class NodeParts:
         }
         node.components.inspection.queries |= {
             "usage": usage.buckets,
+            "names": usage.names,
             "top": usage.top,
-            "hot": lambda match: server.hot_keys.report(bytes.fromhex(match), monotonic_ms()),
+            "hot": lambda match: server.hot_keys.report(parse_match(match), monotonic_ms()),
         }
         node.components.changes.handlers[reports.SET_SECRET] = self.rotation.change
 
@@ -177,6 +179,10 @@ class NodeParts:
 
 def open_node_store(settings: Settings, resources: ExitStack) -> Store:
     """Open the store, and remove the files of interrupted backups."""
+    try:
+        refuse_inside_backup(settings.data_dir)
+    except BackupError as error:
+        raise StoreUnusable(str(error)) from None
     store = open_store(
         settings.data_dir,
         settings.durability,
@@ -299,5 +305,6 @@ def _process_status(server: Server) -> reports.ProcessStatus:
     return {
         "connection_limit_ratio": server.connection_limit.ratio(monotonic_ms()),
         "log_blocked_ms": int(1000 * queue.blocked_s) if queue else 0,
+        "python": platform.python_version(),
         "log_lines_dropped": queue.dropped_lines if queue else 0,
     }

@@ -9,6 +9,7 @@ not read ENGINE therefore refuses it, instead of creating an empty RocksDB datab
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -28,6 +29,21 @@ _MANIFEST = "MANIFEST-000001"
 _COMPARATOR = b"dynamo.sqlite (requires dynamo 0.5 or later)"
 # One log record: masked CRC-32C, length, type "full", then the tag and length of the comparator.
 _MANIFEST_RECORD = bytes.fromhex("89363c2e 2e00 01 01 2c") + _COMPARATOR
+
+ROCKSDB_PYTHON = "3.14"  # the latest version for which rocksdict has a build
+ROCKSDB_ENVIRONMENT = f"~/dynamo-{ROCKSDB_PYTHON}"
+CHANGE_DOCS = "`dynamo docs disks#change-the-engine`"
+
+
+class EngineMissing(StoreUnusable):
+    """This Python lacks rocksdict. Its advice changes no store, because that may be a backup."""
+
+    def __init__(self, need: str, alternative: str = "") -> None:
+        super().__init__(
+            f"{need}, but rocksdict is not installed. It needs Python {ROCKSDB_PYTHON}. Run:\n"
+            f"{rocksdb_setup()}\nThen repeat the command, with {ROCKSDB_ENVIRONMENT}/bin/dynamo "
+            f"in place of dynamo{alternative and '. '}{alternative}"
+        )
 
 
 def engine_of(path: Path) -> str | None:
@@ -56,32 +72,53 @@ def choose_engine(path: Path, wanted: str = AUTO) -> str:
     if existing is not None and wanted not in (AUTO, existing):
         raise StoreMismatch(
             f'{path} holds a {TITLES[existing]} database, but node.engine is "{wanted}". Remove '
-            "that setting to keep using it. To change the engine, start the node with an empty "
-            "directory if other replicas have its data, or convert it:\n  "
-            + conversion_commands(path, wanted)
+            f"that setting to keep using it. To change the engine, see {CHANGE_DOCS}"
         )
     engine = existing or wanted
     if engine == SQLITE or (engine == AUTO and not has_rocksdb()):
         return SQLITE
     if existing is None and not has_rocksdb():
-        raise StoreUnusable(
-            'node.engine is "rocksdb", but rocksdict is not installed: run pip install rocksdict '
-            'on a Python version that it supports, or set node.engine to "sqlite"'
-        )
+        raise EngineMissing('node.engine is "rocksdb"', 'Or set node.engine to "sqlite"')
     if not has_rocksdb():
-        raise StoreUnusable(
-            f"{path} holds a RocksDB database, but rocksdict is not installed. Run pip install "
-            "rocksdict on a Python version that it supports. Or move to SQLite: start the node "
-            "with an empty directory if other replicas have its data, or run this where "
-            f"rocksdict is installed:\n  {conversion_commands(path)}"
-        )
+        other = f"Or keep this Python, and convert the node to SQLite: see {CHANGE_DOCS}"
+        raise EngineMissing(f"{path} holds a RocksDB database", other)
     return ROCKSDB
 
 
-def conversion_commands(path: Path, engine: str = SQLITE) -> str:
-    """The shell commands that convert a data directory in place, and keep the original."""
+def require_engine(stores: Iterable[Path]) -> None:
+    """Raise EngineMissing unless this Python can read all of these stores."""
+    for path in stores:
+        if engine_of(path) == ROCKSDB and not has_rocksdb():
+            raise EngineMissing(f"{path} holds a RocksDB database")
+
+
+def rocksdb_setup() -> str:
+    """The shell commands that install this release with rocksdict in ROCKSDB_ENVIRONMENT."""
+    return (
+        f"  python{ROCKSDB_PYTHON} -m venv {ROCKSDB_ENVIRONMENT}\n"
+        f"  {ROCKSDB_ENVIRONMENT}/bin/pip install {quote(_own_source())}"
+    )
+
+
+def _own_source() -> str:
+    """Return the argument with which pip has installed dynamo, or a placeholder if that is gone."""
+    from importlib.metadata import distributions
+
+    for installed in distributions(name="dynamo-ring"):
+        if origin := installed.origin:
+            if vcs := getattr(origin, "vcs_info", None):
+                return f"{vcs.vcs}+{origin.url}@{vcs.commit_id}"
+            if not origin.url.startswith("file:"):
+                return str(origin.url)
+            if (path := Path.from_uri(origin.url)).exists():
+                return str(path)
+    return "PATH_TO_THE_WHEEL_OF_DYNAMO"
+
+
+def conversion_commands(path: Path) -> str:
+    """The shell commands that convert a data directory to SQLite, and keep the original."""
     store, new, old = (quote(f"{path}{suffix}") for suffix in ("", ".new", ".old"))
-    convert = f"dynamo salvage {store} --into {new} --engine {engine}"
+    convert = f"{ROCKSDB_ENVIRONMENT}/bin/dynamo salvage {store} --into {new} --engine {SQLITE}"
     return f"{convert} && mv {store} {old} && mv {new} {store}"
 
 

@@ -15,7 +15,7 @@ from msgspec import msgpack
 from dynamo.core.base import spaces
 from dynamo.osutil.file_owners import make_files_private
 from dynamo.osutil.fsync import sync
-from dynamo.storage.contract import Row, StoreError
+from dynamo.storage.contract import Row, StoreError, StoreMismatch
 from dynamo.storage.disk_format import (
     FORMAT,
     IDENTITY_KEY,
@@ -25,7 +25,7 @@ from dynamo.storage.disk_format import (
     current_format,
     identity_row,
 )
-from dynamo.storage.engines import SQLITE, choose_engine, engine_of, record_engine
+from dynamo.storage.engines import SQLITE, choose_engine, engine_of, record_engine, require_engine
 from dynamo.storage.losses import Gap, Losses
 from dynamo.storage.salvage import SalvageReader
 
@@ -44,6 +44,7 @@ class _Engine(NamedTuple):
 
 def _engine(path: Path) -> _Engine:
     """Import the engine of a directory. Raises StoreUnusable if it is not installed."""
+    require_engine([path])
     if choose_engine(path) == SQLITE:
         from dynamo.storage.sqlite import offline
 
@@ -71,7 +72,7 @@ def read_space(path: Path, space: int) -> tuple[str, dict[bytes, bytes]]:
 
 def _check_format(path: Path, identity: Mapping[str, Any]) -> None:
     if identity.get("format", FORMAT) > FORMAT:
-        raise StoreError(f"{path} was written by a newer version of dynamo: use that version")
+        raise StoreMismatch(f"{path} was written by a newer version of dynamo: use that version")
 
 
 def _read_spaces(path: Path, wanted: Sequence[int]) -> SpaceRows:

@@ -15,6 +15,7 @@ network partitions and node failures, use `dynamo.sim.Ring`.
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from typing import Any, cast, overload
 
@@ -31,7 +32,7 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.client.merge import Merge
 from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_codec
 from dynamo.client.protocol.op import Op
-from dynamo.testing.fakedriver import Call, FakeTransport, Rule
+from dynamo.testing.fakedriver import Call, FakeRing, FakeTransport, Rule
 from dynamo.testing.fakewaits import Alarm
 
 __all__ = ["Call", "FakeAsyncBucket", "FakeAsyncClient", "FakeBucket", "FakeClient"]
@@ -242,14 +243,25 @@ class FakeBucket[T](FakeViews[T, "FakeBucket[T]"], VirtualBucket[T]):
 
 
 class FakeClient(FakeBucket[Any], VirtualClient):
-    """An in-memory `dynamo.Client`. Takes the options of `connect`, and a random `seed`."""
+    """An in-memory `dynamo.Client`. Takes the options of `connect`, and a random `seed`.
+
+    With `share`, another fake of either kind, both have the same data, time, faults and `calls`.
+    """
 
     __slots__ = ()
 
-    def __init__(self, *, seed: int = 0, **options: Any) -> None:
+    def __init__(
+        self, *, seed: int = 0, share: FaultInjection[Any] | None = None, **options: Any
+    ) -> None:
         resolved, merge, codec = _resolve(options)
-        VirtualClient.__init__(self, FakeTransport(seed), resolved, merge, codec)
+        VirtualClient.__init__(self, FakeTransport(seed, _ring_of(share)), resolved, merge, codec)
         self._transport.decoders[self.name] = self._calls.coder.decode
+
+
+def _ring_of(fake: FaultInjection[Any] | None) -> FakeRing | None:
+    if not isinstance(fake, FaultInjection | None):
+        raise ConfigurationError(f"share must be another fake, not {fake!r}")
+    return None if fake is None else fake._transport.ring
 
 
 def _resolve(options: dict[str, Any]) -> tuple[Options, Any, Any]:
@@ -271,7 +283,15 @@ class _AsyncioFakeTransport(FakeTransport):
         return asyncio.get_running_loop().create_future()
 
     def begin(self, op: Op, ended: Callable[[Op], None]) -> None:
-        self._in(self.rng.randrange(TURNS_MAX), op, ended)
+        loop, thread = asyncio.get_running_loop(), threading.get_ident()
+
+        def ended_in_loop(op: Op) -> None:
+            if threading.get_ident() == thread:
+                ended(op)
+            else:  # a watch, woken by another thread
+                loop.call_soon_threadsafe(ended, op)
+
+        self._in(self.rng.randrange(TURNS_MAX), op, ended_in_loop)
 
     def _in(self, turns: int, op: Op, ended: Callable[[Op], None]) -> None:
         if op.done:
@@ -299,11 +319,15 @@ class FakeAsyncBucket[T](FakeViews[T, "FakeAsyncBucket[T]"], VirtualAsyncBucket[
 
 
 class FakeAsyncClient(FakeAsyncBucket[Any], VirtualAsyncClient):
-    """An in-memory `dynamo.AsyncClient`, with the `seed` and the faults of `FakeClient`."""
+    """An in-memory `dynamo.AsyncClient`, with the arguments and the faults of `FakeClient`."""
 
     __slots__ = ()
 
-    def __init__(self, *, seed: int = 0, **options: Any) -> None:
+    def __init__(
+        self, *, seed: int = 0, share: FaultInjection[Any] | None = None, **options: Any
+    ) -> None:
         resolved, merge, codec = _resolve(options)
-        VirtualAsyncClient.__init__(self, _AsyncioFakeTransport(seed), resolved, merge, codec)
+        VirtualAsyncClient.__init__(
+            self, _AsyncioFakeTransport(seed, _ring_of(share)), resolved, merge, codec
+        )
         self._transport.decoders[self.name] = self._calls.coder.decode

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable
 from itertools import count
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 from msgspec.structs import replace
 
@@ -130,20 +131,32 @@ def verb(op: Op) -> str:
     return {m.Get: "get", m.Range: "range"}.get(op.kind, "ping")
 
 
-class FakeTransport:
-    """Executes operations synchronously. Shared by all views of one fake client."""
+class FakeRing:
+    """The data, time, faults and recorded calls that several fake clients can share."""
 
-    def __init__(self, seed: int) -> None:
-        self._lock = threading.Condition()
+    def __init__(self) -> None:
+        self.lock = threading.Condition()
         self.clock = FakeClock()
-        self.metrics = ClientMetrics()
-        self.engine = None
         self.store = FakeStore()
-        self._ring_is = replace(_RING_IS, ring_id=(next(_ring_numbers),))
-        self._waits = FakeWaits(self.clock, self._alarm)
+        self.response = replace(_RING_IS, ring_id=(next(_ring_numbers),))
         self.rules: list[Rule] = []
         self.calls: list[Call] = []
         self.decoders: dict[str, Callable[[SortKey, bytes], Any]] = {}
+        self.transports: WeakSet[FakeTransport] = WeakSet()
+
+
+class FakeTransport:
+    """Executes operations synchronously. Shared by all views of one fake client."""
+
+    def __init__(self, seed: int, ring: FakeRing | None = None) -> None:
+        ring = self.ring = ring or FakeRing()
+        self._lock, self.clock, self.store = ring.lock, ring.clock, ring.store
+        self.rules, self.calls, self.decoders = ring.rules, ring.calls, ring.decoders
+        self.metrics = ClientMetrics()
+        self.engine = None
+        self._waits = FakeWaits(self.clock, self._alarm)
+        with ring.lock:
+            ring.transports.add(self)
         self.rng = random.Random(f"{seed}/fake")
         self._nodes = {address: NodeState(address) for address in ADDRESSES}
         self._ring = RoutingTable(_RING_IS, self._nodes)
@@ -170,7 +183,8 @@ class FakeTransport:
         """Wake the watches that are affected by recent writes or by the virtual time."""
         with self._lock:
             written, self.store.written = self.store.written, []
-            self._waits.run(written)
+            for transport in self.ring.transports:
+                transport._waits.run(written)
             self._lock.notify_all()
 
     def _alarm(self, seconds: float, op: Op) -> Alarm:
@@ -195,7 +209,7 @@ class FakeTransport:
             op.error = outcomes.late(op, now_ms)
         elif op.kind is m.Ring:
             self.clock.at_ms += TAKES_MS
-            op.response = self._ring_is
+            op.response = self.ring.response
         elif op.kind in (m.Status, m.Change):
             self.clock.at_ms += TAKES_MS
             self._apply(op)

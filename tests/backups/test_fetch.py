@@ -129,7 +129,7 @@ def test_a_fetch_needs_both_roles_is_audited_and_reaches_only_the_backup(
             patch.setenv("DYNAMO_KEY", f"{name}.key")
             assert wait_until(lambda: len(answering()) == 3, 30, 0.1)
             _, err = run_text(capsys, "backup", "saved", "--fetch", code=exits.FAILED)
-        assert f"needs the role '{lacks}'" in " ".join(err.split())
+        assert f"the role '{lacks}'" in " ".join(err.split())
     connection = AdminConnection(None, 10)
     context, nothing = FetchContext(connection, None, None, None), {"bytes_per_s": 0, "files": {}}
     fetch = NodeFetch(context, connection.ring().nodes["n1"], Path("saved"), nothing)

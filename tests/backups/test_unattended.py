@@ -7,6 +7,7 @@ import json
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
@@ -14,10 +15,11 @@ import pytest
 
 from dynamo.admin.progress import ignore_progress
 from dynamo.backups import check, stored
+from dynamo.backups.retention import apply_retention
 from dynamo.bulk.salvage import salvage_keys
 from dynamo.core.base import spaces
-from dynamo.server.backups import last_backup
-from dynamo.server.backups.manifest import period_of, taken_ms
+from dynamo.server.backups import download, last_backup
+from dynamo.server.backups.manifest import BackupError, CannotCheck, period_of, taken_ms
 from dynamo.storage import StoreDamaged, engines, open_store
 from tests.backups import seams
 from tests.backups.nightly import NAMES, NightlyJob
@@ -162,13 +164,54 @@ def test_a_protected_or_unreadable_backup_does_not_stop_pruning(
     (job.saved / "2/n2/data").chmod(0o700)
 
 
+def without_engine(patch: pytest.MonkeyPatch, check_on_node: Callable[[Path], str]) -> None:
+    """Remove RocksDB from this process, in which the nodes run too."""
+    patch.setattr(engines, "has_rocksdb", lambda: False)
+    patch.setattr(download, "verify_draft", check_on_node)
+
+
+def fail_with(error: Exception) -> Callable[[Path], str]:
+    def check_on_node(_: Path) -> str:
+        raise error
+
+    return check_on_node
+
+
+def test_a_backup_that_its_node_finds_corrupt_permits_no_pruning(
+    job: NightlyJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job.fetch("1")
+    without_engine(monkeypatch, fail_with(BackupError("a row has a wrong checksum")))
+    result = job.fetch("2", "--keep", 1, code=5)
+    assert (result["missing"], result["deleted"]) == (
+        dict.fromkeys(NAMES, "a row has a wrong checksum"),
+        [],
+    )
+
+
+def test_a_backup_from_before_a_loss_is_kept_without_the_engine(
+    job: NightlyJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job.fetch("1")
+    job.fetch("2")
+    job.ring.stop(NAMES)
+    for name in NAMES:
+        job.ring.wipe(name)
+    job.start_empty()
+    job.fetch("3")
+    monkeypatch.setattr(engines, "has_rocksdb", lambda: False)
+    deleted, kept = apply_retention(job.saved / "3", 1, ignore_progress)
+    assert deleted == [job.saved / "1"]
+    assert "recreated" in kept[job.saved / "2"]
+
+
 def test_a_backup_that_was_not_decoded_permits_no_pruning(
     job: NightlyJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job.fetch("1")
     with monkeypatch.context() as patch:
-        patch.setattr(engines, "has_rocksdb", lambda: False)
-        result = job.fetch("2", "--keep", 1)
+        without_engine(patch, fail_with(CannotCheck("out of memory")))
+        result = job.fetch("2", "--keep", 1, code=1)
         assert [*result["unchecked"]] == NAMES
         assert result["kept"] == {"1": "the rows of 2 could not be checked"}
         verified = job.run("verify", job.saved / "2", code=1).json

@@ -595,15 +595,12 @@ def test_long_words_and_lines_are_wrapped_on_a_terminal_only(
     assert show.wrapped(text, io.StringIO()) == text
 
 
-def test_values_from_the_command_line_and_from_stdin(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert parse_value("tea", "text") == "tea"
-    assert parse_value('["tea"]', "json") == ["tea"]
-    assert parse_value("tea", "bytes") == b"tea"
-    assert parse_value(os.fsdecode(b"\xff"), "bytes") == b"\xff"
+def test_values_are_parsed_by_kind() -> None:
+    assert parse_value(b"tea", "text") == "tea"
+    assert parse_value(b'["tea"]', "json") == ["tea"]
+    assert parse_value(b"\xff", "bytes") == b"\xff"
     with pytest.raises(click.UsageError, match="--as bytes"):
-        parse_value(os.fsdecode(b"\xff"), "text")
-    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"from a pipe\n")))
-    assert parse_value("-", "text") == "from a pipe\n"
+        parse_value(b"\xff", "text")
 
 
 def test_progress_prints_lines_to_a_pipe_unless_silent(

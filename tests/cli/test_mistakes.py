@@ -57,6 +57,7 @@ CHANGES_RING = {
         Use("[--join ring/NODE.toml]"),
     ],
     "keys admit": [Use("ring/NODE.key", ("keys revoke n3",))],
+    "keys change": [Use("app --allow write:default --allow read", (APP,))],
     "keys init": [Use("ring"), Use("ring", ("shared",))],
     "keys new": [Use("app --allow write:carts [--out shop.key]")],
     "keys renew": [Use(f"{SECRET} [ring/admin.key]")],

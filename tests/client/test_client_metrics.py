@@ -59,11 +59,11 @@ def test_latency_statistics_cover_only_successful_requests() -> None:
 def test_thinning_latency_samples_bounds_memory_and_keeps_totals() -> None:
     metrics, rng = ClientMetrics(), random.Random(1)
     for ms in [*range(5_000), *[rng.randrange(20_000) for _ in range(5_000)]]:
-        metrics.latencies[ms << RESPONSE_BITS | m.NUMBERS[m.GetOk]] += 1
+        metrics.buckets[b""].latencies[ms << RESPONSE_BITS | m.NUMBERS[m.GetOk]] += 1
     before = metrics.snapshot(None)["latency"]["get"]
-    assert metrics.compact() is metrics.latencies
+    metrics.compact()
     after = metrics.snapshot(None)["latency"]["get"]
-    assert len(metrics.latencies) < LATENCIES_MAX / 4
+    assert len(metrics.buckets[b""].latencies) < LATENCIES_MAX / 4
     for name in ("count", "sum", "buckets"):
         assert after[name] == before[name]
     for name in ("p50", "p99", "max"):

@@ -17,7 +17,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring as rings
 from dynamo.core.coordinator import scanning
 from dynamo.core.coordinator.scanning import Scanning
-from dynamo.core.rows.bucket_summary import SHARD_SHIFT, BucketSummary, tag_of
+from dynamo.core.rows.bucket_summary import BucketSummary
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient, fakestore
 from tests.support.rings.manual.base import ManualRing
@@ -115,11 +115,11 @@ def test_the_pages_of_a_large_partition_are_not_cancelled_as_spare():
 def test_a_page_ends_when_it_has_searched_enough_entries_of_summaries():
     manual_ring = ManualRing(nodes=1, partitions=64)
     match, node = manual_ring.full(""), manual_ring.nodes["n1"]
-    neighbour = tag_of(bytes(4) + match) ^ 1 << 12  # in the same shard, and hard to rule out
-    assert neighbour >> SHARD_SHIFT == tag_of(bytes(4) + match) >> SHARD_SHIFT
     summary = BucketSummary()
-    for number in range(8_000):
-        summary.add(neighbour ^ (number % 8) << 13, number % 4_096)
+    summary.add(match, 0)
+    summary.add(b"\1x", 0)
+    shard = next(iter(summary._shards.values()))
+    shard.extend([shard[0] ^ 1 << 13] * 8_000)  # the entries of other buckets
     node.replica.trees.buckets = lambda partition: summary
     more = [(partition, 0, 0) for partition in range(1, 64)]
     page = manual_ring._ask("n1", m.Scan(1, 1_000, 0, 0, 0, match, b"", 256, more=more), 2)

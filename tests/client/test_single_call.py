@@ -65,7 +65,7 @@ def history(seed):
         log.append(sent)
         for op in harness.ended():
             log.append((op.response, str(op.error), op.ended_ms, op.coordinator, op.maybe_applied))
-    return log, dict(engine.stats), dict(engine.metrics.latencies)
+    return log, dict(engine.stats), engine.metrics.snapshot(None)
 
 
 @pytest.mark.parametrize("seed", range(30))

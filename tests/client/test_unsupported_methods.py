@@ -79,7 +79,12 @@ def test_hint_wrappers_preserve_behavior_and_signatures() -> None:
     assert "a" not in kv
     kv.set(key="s").add("x")
     assert kv.set("s").value == {"x"}
-    assert list(inspect.signature(dynamo.Bucket.set).parameters) == ["self", "key", "ttl"]
+    assert list(inspect.signature(dynamo.Bucket.set).parameters) == [
+        "self",
+        "key",
+        "ttl",
+        "explain",
+    ]
     assert inspect.iscoroutinefunction(dynamo.AsyncBucket.delete)
 
 

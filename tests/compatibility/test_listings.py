@@ -10,6 +10,9 @@ from itertools import islice
 import pytest
 
 import dynamo
+import dynamo.admin
+from dynamo.cli.common import exits
+from dynamo.cli.main import main
 from dynamo.embedded import processes
 from tests.support import ROOT
 from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, environment
@@ -34,6 +37,7 @@ def test_clients_of_both_releases_list_the_same_keys_at_every_step(monkeypatch) 
     with dynamo.local(nodes=4, partitions=16) as ring, ring.client(timeout=20, w="all") as kv:
         kv.put_many(carts | {f"private:{number}": number for number in range(3_000)})
         kv.group("g").put_many({number: number for number in range(300)})
+        kv.bucket("other").group("cart:7")[1] = 1
         monkeypatch.setattr(processes, "_environment", lambda: environment(ROOT))
         for name in [None, *ring.nodes]:
             if name is not None:
@@ -43,6 +47,11 @@ def test_clients_of_both_releases_list_the_same_keys_at_every_step(monkeypatch) 
             command = [sys.executable, "-c", LIST, ring.url]
             keys, rows, cursor = json.loads(subprocess.check_output(command, env=environment(old)))
             assert (sorted(keys), rows) == (sorted(carts), list(range(300)))
+            with dynamo.admin.connect(ring.url, timeout=20) as admin:
+                assert [x.name for x in admin.buckets()] == ["default", "other"]
+                assert [x.keys for x in admin.buckets(prefix="cart:7")] == [11, 1]
+            top = main(["top", "--prefix", "cart:7", "--url", ring.url])
+            assert top == (exits.OK if name == "n4" else exits.REFUSED)
             for via in None, "n1", "n4":
                 with ring.client(timeout=20, via=via) as reader:
                     assert [(x.key, x.value) for x in reader.scan("cart:")] == [

@@ -129,6 +129,6 @@ def test_a_node_without_the_storage_engine_says_what_to_install(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "rocksdict", None)
-    with pytest.raises(StoreUnusable, match="pip install rocksdict") as caught:
+    with pytest.raises(StoreUnusable, match=r"python3\.14 -m venv") as caught:
         open_store(tmp_path, "fsync", "shop", "n1", engine="rocksdb")
     assert exit_code(caught.value) == REFUSED, "a start is not to be tried again and again"

@@ -14,8 +14,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from dynamo.client.api.raw import Raw
+from dynamo.client.encoding import json_text
 from dynamo.client.encoding import values as auto
-from dynamo.gateway import json_text, messagepack
+from dynamo.gateway import messagepack
 from dynamo.gateway.values import JSON, STORED
 from tests.support.servers.gateway import Api
 from tests.support.servers.serving import serving

@@ -262,7 +262,7 @@ def test_unauthorized_request_never_reaches_the_core(rig: Rig) -> None:
     put = m.Put(7, 900, full, 0, 0, 0, b"", b"", 0, 0, 0, 0, 0, b"x")
     refusal = rig.answer(client, put)
     assert (refusal.req, refusal.code) == (7, m.DENIED)
-    assert "shop does not permit this request: it needs the role 'write'" in refusal.text
+    assert "shop does not permit this request: it has the role 'write' only for" in refusal.text
     assert refusal.maybe_applied == 0, "nothing was done"
     assert rig.node.seen == []
     client.send(from_client(msgspec.structs.replace(put, key=full_key(b"carts", b"7"))))

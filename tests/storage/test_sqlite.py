@@ -74,7 +74,7 @@ def test_directory_is_never_opened_by_the_other_engine(tmp_path, created, record
     elif record != "kept":
         (tmp_path / ENGINE_FILE).write_bytes(other.encode() if record == "wrong" else b"\xff\0")
     before = contents(tmp_path)
-    with pytest.raises(StoreMismatch, match=f"--engine {other}"):
+    with pytest.raises(StoreMismatch, match="change-the-engine"):
         open_n1(tmp_path, other)
     assert contents(tmp_path) == before
     with closing(open_n1(tmp_path, "auto")) as store:
@@ -94,8 +94,8 @@ def test_rocksdb_directory_without_rocksdict_is_refused_with_the_remedies(tmp_pa
         with pytest.raises(StoreUnusable) as caught:
             use()
         assert exit_code(caught.value) == REFUSED
-        for remedy in ("pip install rocksdict", "empty directory", "--engine sqlite"):
-            assert remedy in str(caught.value)
+        assert "python3.14 -m venv" in str(caught.value)
+        assert "empty" not in str(caught.value)
     assert contents(tmp_path) == before
 
 

@@ -53,6 +53,7 @@ config show -c new/n1.toml
 keys init secrets
 keys new app --allow read
 keys list
+keys change app --allow read
 keys rotate app --out app-2.key
 keys revoke app --old
 keys update new/cluster.secret new/admin.key

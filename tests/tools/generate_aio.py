@@ -20,7 +20,7 @@ HEADER = '''\
 # Generated from blocking.py. Do not edit: run `python -m tests.tools.generate_aio`.
 """The asyncio client: the blocking client's methods as coroutines. See `asyncio_driver` for I/O."""
 '''
-WAITS = re.compile(r"self\._driver\.(run|run_batch|run_op)\(")
+WAITS = re.compile(r"self\.(_run|_driver\.(run|run_batch|run_op))\(")
 CLASSES = [
     "Batch",
     "Bucket",
@@ -45,8 +45,9 @@ REPLACED = {
     "._started()": "",
     '"dynamo.connect"': '"dynamo.connect_async"',
     # A hit must let other tasks run, which the driver does.
-    "        if r is pr is sites is sloppy is timeout is None "
-    "and (hit := self._hit(key, default)):\n            return hit[0]\n": "",
+    "        is_plain = r is pr is sites is sloppy is timeout is None and not explain\n"
+    "        if is_plain and (hit := self._hit(key, default)):\n            return hit[0]\n": "",
+    "def _run[R]": "async def _run[R]",
     "    DELETE_ALL,\n": "    DELETE_ALL, Unsupported, refuse_dict_access,\n",
 }
 DOCSTRINGS = {

@@ -43,7 +43,7 @@ setting of the client, then that of the bucket, then that of the ring.
   a `Context`, or `None` for none.
 * `if_match`: the version that the key must still have; see [`Bucket.put`](#bucketput).
 * `merge`: a [merge function](#merge-functions) for siblings.
-* `explain`: whether the result's `trace` lists each step of the request.
+* `explain`: whether each step of the call is recorded, for [`last_trace`](#dynamolast_trace).
 * `raise_on_error`: with `False`, a batch lists the keys that fail in `failed` of its result,
   instead of raising `BatchError`.
 * `progress`: a function that is called periodically: by a batch with the number of completed keys,
@@ -58,6 +58,7 @@ Signatures use these abbreviations. Sizes are in bytes, and points in time are U
 | `Level` | A count of nodes, `"one"`, `"quorum"` or `"all"` |
 | `Seconds` | A number of seconds, or a `timedelta` |
 | `Auto` | The type of the constant `dynamo.AUTO` |
+| `UserId` | A `str`, `int` or `UUID` |
 | `View` | Any client or bucket, blocking or asyncio |
 | `App` | An ASGI application |
 """
@@ -136,7 +137,9 @@ def sections() -> list[tuple[str, str, list[str]]]:
         (
             "Result types",
             "",
-            _named("dynamo", "Entry LiveEntry Written Results Context Properties Trace Step"),
+            _named(
+                "dynamo", "Entry LiveEntry Written Results Context Properties Trace Step last_trace"
+            ),
         ),
         (
             "CRDTs",

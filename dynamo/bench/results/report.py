@@ -63,9 +63,14 @@ def _ring_notes(result: Json) -> list[str]:
         durability += ", with durable=true on every write"
     nodes = _by_node({x: _build(y["version"], y["compiled"]) for x, y in ring["nodes"].items()})
     client = _build(result["versions"]["dynamo"], result["client_compiled"])
+    engine, python = (
+        _by_node({x: node.get(field) or "unknown" for x, node in ring["nodes"].items()})
+        for field in ("engine", "python")
+    )
     return [
         f"Ring: N={ring['n']}, R={ring['r']}, W={ring['w']}, durability {durability}.",
         f"Build: nodes {nodes}; client {client}.",
+        f"Nodes: storage engine {engine}; Python {python}.",
     ]
 
 

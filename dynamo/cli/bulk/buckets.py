@@ -10,6 +10,7 @@ from dynamo.admin.buckets import (
     CONFLICTS,
     NAMES,
     Properties,
+    configured_buckets,
     default_properties,
     describe_properties,
     list_buckets,
@@ -17,6 +18,7 @@ from dynamo.admin.buckets import (
     property_text,
 )
 from dynamo.admin.changes import choose_contact, send_change
+from dynamo.admin.usage import prefix_usage
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import YES, confirm
 from dynamo.cli.common.shared import (
@@ -29,7 +31,7 @@ from dynamo.cli.common.shared import (
     repeat_command,
 )
 from dynamo.client.calls.clearing import RATE
-from dynamo.client.formatting import escaped, key_text, plural, size_text
+from dynamo.client.formatting import escaped, key_json, key_text, plural, size_text
 from dynamo.core.base import reports
 
 TYPES = ("counter", "set", "register", "flag", "map")
@@ -137,7 +139,7 @@ def _raw(name: str | bytes) -> bytes:
 @NAME
 def show_(shell: Shell, name: str | bytes) -> None:
     """Show the properties of the bucket NAME."""
-    buckets = {bytes.fromhex(one["bucket"]): one for one in list_buckets(shell.connection)}
+    buckets = configured_buckets(shell.connection)
     _print_properties(shell, buckets.get(_raw(name)) or default_properties(_raw(name)))
 
 
@@ -146,45 +148,40 @@ def show_(shell: Shell, name: str | bytes) -> None:
     examples="""
     dynamo bucket list
     dynamo bucket list --all           with key counts and sizes
+    dynamo bucket list --prefix ada:   the same, for the keys that start with ada:
     """,
 )
 @click.option(
     "--all",
-    "with_data",
+    "with_usage",
     is_flag=True,
-    help="Also list every bucket that holds data, with key counts and sizes. This reads one "
-    "replica of every key.",
+    help="Show key counts and sizes. This reads one replica of every key.",
 )
-def list_(shell: Shell, with_data: bool = False) -> None:
-    """List the buckets that have properties, or all that hold data."""
-    if with_data:
-        _list_usage(shell)
-        return
-    buckets = list_buckets(shell.connection)
-    if shell.json:
-        shell.emit({"buckets": [properties_json(one) for one in buckets]})
-        return
-    if buckets:
-        rows = [(_name(one), *(property_text(one, field) for field in NAMES)) for one in buckets]
-        shell.print(show.table(("BUCKET", *(field.upper() for field in NAMES)), rows))
-    else:
-        shell.print("No bucket has properties: all use the ring defaults.")
-    shell.notify("Buckets without properties are not listed. Add --all to list all that hold data.")
-
-
-def _list_usage(shell: Shell) -> None:
+@click.option(
+    "--prefix",
+    type=show.KeyText(),
+    metavar="TEXT",
+    help="Count only the keys and groups that start with TEXT, and omit buckets that have none.",
+)
+def list_(shell: Shell, with_usage: bool = False, prefix: str | bytes | None = None) -> None:
+    """List the buckets that have data or properties."""
     with shell.progress_callback() as progress:
-        buckets = list_buckets(shell.connection, usage=True, progress=progress)
+        buckets = list_buckets(shell.connection, with_usage, progress, prefix)
     if shell.json:
         shell.emit({"buckets": [properties_json(one) for one in buckets]})
-    elif buckets:
+    elif not buckets and prefix:
+        shell.print(f"No key starts with {key_text(prefix)}.")
+    elif not buckets:
+        shell.print("No bucket holds data or has properties.")
+    elif with_usage or prefix is not None:
         rows = [
             (_name(x), f"{x['keys']:,}", size_text(x["bytes"]), describe_properties(x))
             for x in buckets
         ]
         shell.print(show.table(("BUCKET", ">KEYS", ">SIZE", "PROPERTIES"), rows))
     else:
-        shell.print("No bucket holds data or has properties.")
+        cells = [(_name(one), *(property_text(one, field) for field in NAMES)) for one in buckets]
+        shell.print(show.table(("BUCKET", *(field.upper() for field in NAMES)), cells))
 
 
 def _print_properties(shell: Shell, properties: Properties) -> None:
@@ -213,9 +210,15 @@ def _meaning(properties: Properties, field: str) -> str:
     examples="""
     dynamo bucket clear cache
     dynamo bucket clear sessions --prefix guest: --rate 500 --yes
+    dynamo bucket clear --all-buckets --prefix ada:
     """
 )
-@click.argument("name", metavar="NAME")
+@click.argument("name", metavar="[NAME]", required=False)
+@click.option(
+    "--all-buckets",
+    is_flag=True,
+    help="Instead of NAME, delete from every bucket, after showing the counts. Needs --prefix.",
+)
 @GROUP
 @click.option(
     "--prefix", type=show.KeyText(), metavar="TEXT", help="Delete only keys that start with TEXT."
@@ -229,33 +232,64 @@ def _meaning(properties: Properties, field: str) -> str:
     help="Delete at most N keys per second.",
 )
 @YES
-def clear(shell: Shell, name: str, prefix: str | bytes | None, rate: int, yes: bool) -> None:
+def clear(
+    shell: Shell,
+    name: str | None,
+    prefix: str | bytes | None,
+    rate: int,
+    yes: bool,
+    all_buckets: bool = False,
+) -> None:
     """Delete every key in the bucket NAME, or in one of its groups.
 
     This cannot be undone. The bucket keeps its properties, and a write made after its key was
     scanned survives. If the command is interrupted, run it again to delete the rest.
     """
+    if all_buckets == (name is not None):
+        raise click.UsageError("specify either the NAME of a bucket or --all-buckets")
+    if all_buckets and (not prefix or shell.group is not None):
+        raise click.UsageError("--all-buckets needs --prefix, and cannot be used with --group")
     target = shell.bucket(name)
     target.ping()
-    which = f"every key starting with {key_text(prefix)}" if prefix else "every key"
-    where = escaped(name)
+    where = "all buckets" if name is None else escaped(name)
     if shell.group is not None:
         where += f", group {key_text(shell.group)}"
-    confirm(shell, name, yes, f"This permanently deletes {which} in bucket {where}")
+    counts = {}
+    if name is None:
+        counts["buckets"] = _confirm_all_buckets(shell, prefix or "", yes)
+    else:
+        which = f"every key starting with {key_text(prefix)}" if prefix else "every key"
+        confirm(shell, name, yes, f"This permanently deletes {which} in bucket {where}")
     bar = shell.progress(None, "Deleting keys")
     try:
         with bar:
             count = target.delete_all(
-                prefix or "", rate=rate, progress=lambda done: bar.advance(done - bar.done)
+                prefix or "",
+                rate=rate,
+                progress=lambda done: bar.advance(done - bar.done),
+                all_buckets=all_buckets,
             )
     except KeyboardInterrupt:
         deleted = plural(bar.done, "key")
         shell.notify(f"Stopped after deleting at least {deleted}. To finish:\n  {repeat_command()}")
         raise
     if shell.json:
-        shell.emit({"bucket": name, "deleted": count})
+        shell.emit({"bucket": name, "deleted": count, **counts})
     else:
         shell.print(f"Deleted {plural(count, 'key')} from {where}.")
+
+
+def _confirm_all_buckets(shell: Shell, prefix: str | bytes, yes: bool) -> list[Properties]:
+    """Show and return how many keys each bucket would lose, and ask for confirmation."""
+    with shell.progress_callback() as progress:
+        usage = prefix_usage(shell.connection, prefix, progress)
+    if usage:
+        rows = [(key_text(x), f"{y['keys']:,}", size_text(y["bytes"])) for x, y in usage.items()]
+        shell.notify(show.table(("BUCKET", ">KEYS", ">SIZE"), rows))
+    keys, word = plural(sum(x["keys"] for x in usage.values()), "key"), key_text(prefix)
+    where = plural(len(usage), "bucket")
+    confirm(shell, word, yes, f"This permanently deletes {keys} starting with {word} in {where}")
+    return [{"bucket": key_json(name), **usage[name]} for name in usage]
 
 
 for verb in (set_, show_, list_, clear):

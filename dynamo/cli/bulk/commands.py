@@ -40,12 +40,14 @@ R = click.option(
     examples="""
     dynamo scan                        all keys in the bucket, one per line
     dynamo scan user: --values         keys that begin with user:, and their values
+    dynamo scan ada: --all-buckets     keys that begin with ada:, each after its bucket
     dynamo scan --limit 1000           the first 1,000 keys and a cursor
     dynamo scan --json | jq '.keys | length'
     """
 )
 @click.argument("prefix", type=show.KeyText(), default="", metavar="[PREFIX]")
 @BUCKET
+@click.option("--all-buckets", is_flag=True, help="Scan every bucket.")
 @GROUP
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Stop after N keys.")
 @click.option("--after", metavar="CURSOR", help="Resume from the cursor of an earlier scan.")
@@ -59,6 +61,7 @@ def scan(
     after: str | None,
     values: bool,
     r: int | str | None,
+    all_buckets: bool = False,
 ) -> None:
     """List the keys that begin with PREFIX.
 
@@ -72,10 +75,14 @@ def scan(
     from dynamo.client.api.raw import lenient
     from dynamo.client.errors import DynamoError, ScanUnavailable
 
+    if all_buckets and (bucket is not None or shell.group is not None):
+        raise click.UsageError("--all-buckets cannot be used with --bucket or --group")
     kv = lenient(shell.bucket(bucket))
-    listing = Listing(shell, values)
+    listing = Listing(shell, values, all_buckets)
     level = _level(shell, r)
-    walk = kv.scan(prefix, after=after, r=level, partial=level in (1, "one"))
+    walk = kv.scan(
+        prefix, after=after, r=level, partial=level in (1, "one"), all_buckets=all_buckets
+    )
     try:
         for entry in walk:
             listing.add(entry)
@@ -123,7 +130,7 @@ def _end_scan(
     if shell.json:
         shell.emit(
             {
-                "bucket": name,
+                "bucket": None if listing.all_buckets else name,
                 "prefix": key_json(prefix),
                 **listing.as_json(),
                 "cursor": None if complete else walk.cursor,
@@ -139,7 +146,14 @@ def _end_scan(
         _print_command(
             shell,
             f"{plural(listing.count, 'key')}, and there may be more. To continue:",
-            suggest.command("scan", *words, after=walk.cursor, values=listing.values, r=r),
+            suggest.command(
+                "scan",
+                *words,
+                after=walk.cursor,
+                values=listing.values,
+                all_buckets=listing.all_buckets,
+                r=r,
+            ),
         )
 
 
@@ -157,6 +171,7 @@ def _print_command(shell: Shell, text: str, line: str) -> None:
     examples="""
     dynamo export shop.jsonl                 everything, all buckets
     dynamo export users.jsonl --bucket shop --prefix user:
+    dynamo export ada.jsonl --prefix ada: --readable
     dynamo export | gzip > shop.jsonl.gz
     dynamo export rest.jsonl --r 1           partial export after node loss
     """
@@ -169,7 +184,13 @@ def _print_command(shell: Shell, text: str, line: str) -> None:
     "--prefix",
     type=show.KeyText(),
     metavar="KEY",
-    help="Export only keys with this prefix, from --bucket or the URL's bucket.",
+    help="Export only the keys and groups with this prefix. If the URL names a bucket, it is the "
+    "default for --bucket.",
+)
+@click.option(
+    "--readable",
+    is_flag=True,
+    help="Write dates, decimals and CRDTs as JSON values. Such a file cannot be imported.",
 )
 @click.option("--restart", is_flag=True, help="Discard FILE.partial and start over.")
 @R
@@ -183,6 +204,7 @@ def export(
     restart: bool,
     r: int | str | None,
     yes: bool = False,
+    readable: bool = False,
 ) -> int:
     """Export every key as a line of JSON with its bucket, siblings and context.
 
@@ -200,10 +222,14 @@ def export(
     from dynamo.bulk.exporting import ExportJob
     from dynamo.bulk.streams import is_stream, open_stdout, open_stream
 
-    job = ExportJob(shell.connection, bucket, prefix, _level(shell, r))
+    job = ExportJob(shell.connection, bucket, prefix, _level(shell, r), readable)
+    if bucket is None and job.bucket is not None:
+        shell.notify(f"Exporting only from the URL's bucket, {escaped(job.bucket)}.")
     totals = job.totals
     words = [file] if file != STDIO else []
-    partial = suggest.command("export", *words, prefix=suggest.key(prefix) if prefix else None, r=1)
+    partial = suggest.command(
+        "export", *words, prefix=suggest.key(prefix) if prefix else None, readable=readable, r=1
+    )
     partial_command = "" if job.scope.allows_partial else partial
     if file == STDIO and restart:
         raise click.UsageError("--restart requires a FILE; an export to stdout always starts over")
@@ -226,7 +252,7 @@ def export(
         except BaseException as error:
             shell.notify(
                 f"{plural(output.lines, 'key')} so far, in {output.partial}. Run the same command "
-                "to resume."
+                f"to {'start over' if readable else 'resume'}."
             )
             if isinstance(error, KeyboardInterrupt):
                 return exits.INTERRUPTED
@@ -297,6 +323,11 @@ def _export_warnings(job: ExportJob, walk: ScanWalk) -> Iterator[str]:
         )
     if not job.totals.keys:
         yield "the export is empty."
+    if job.totals.undecoded:
+        yield (
+            f'values that need their own codec, such as pickle, appear as {{"raw": ...}}: '
+            f"{job.totals.undecoded:,}."
+        )
     for gap in job.gaps:
         yield f"keys may be missing, because {gap}."
     if job.scope.allows_partial and job.totals.resumed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import click
@@ -167,7 +168,9 @@ def import_(
     if file == "-" and sys.stdin.isatty():
         raise Refused("stdin is a terminal: specify a FILE, or pipe lines into the command")
     start = RecordPosition(from_line or 1, from_record or 1)
-    with open_import(file, name, reading, options, start) as job:
+    with ExitStack() as stack:
+        with shell.progress_callback() as progress:
+            job = stack.enter_context(open_import(file, name, reading, options, start, progress))
         _check_format(shell, job.source, reading)
         code = _preview(shell, file, job) if dry_run else _store(shell, file, job)
         if job.redis_database is not None:

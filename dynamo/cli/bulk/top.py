@@ -89,13 +89,9 @@ def top(shell: Shell, by: str, bucket: str | None, prefix: str | bytes | None, l
 
 
 def _match(bucket: str | None, prefix: str | bytes | None) -> bytes:
-    if bucket is None:
-        if prefix:
-            raise click.UsageError("--prefix requires --bucket")
-        return b""
     try:
         start = prefix.encode() if isinstance(prefix, str) else prefix or b""
-        return full_key(bucket.encode(), start)
+        return groups.in_all_buckets(start) if bucket is None else full_key(bucket.encode(), start)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
 

@@ -199,6 +199,9 @@ def _tag(at: str, key: str) -> str:
     from dynamo.client.api.blocking import connect
     from dynamo.client.api.raw import Raw
 
-    with suppress(DynamoError), connect(f"dynamo://{at}", key=key, timeout=PROBE_TIMEOUT_S) as kv:
+    with (
+        suppress(DynamoError),
+        connect(f"dynamo://{at}", key=key, timeout=PROBE_TIMEOUT_S, slow_call=0) as kv,
+    ):
         return Raw(kv).tag()
     return ""

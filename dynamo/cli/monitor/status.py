@@ -15,7 +15,7 @@ from dynamo.admin.health.quarantine_checks import returned_nodes
 from dynamo.admin.health.verdict import Verdict, verdict
 from dynamo.admin.membership import Membership
 from dynamo.admin.site_lag import SiteLag, measure_lag
-from dynamo.admin.status import site_statuses, status_json
+from dynamo.admin.status import describe_conflicts, site_statuses, status_json
 from dynamo.admin.survey import (
     STARTED_EMPTY,
     STARTED_EMPTY_FIX,
@@ -220,11 +220,7 @@ def _print_tombstones(shell: Shell, survey: Survey) -> None:
 
 def _print_conflicts(shell: Shell, survey: Survey) -> None:
     """Report unresolved siblings. They are the application's concern, so health ignores them."""
-    replies = survey.replies.values()
-    if most := max((reply["conflicts"] for reply in replies), default=0):
-        is_counting = any(reply["conflicts_uncounted"] for reply in replies)
-        is_exact = survey.ring.n == len(survey.ring.nodes) and not is_counting
-        keys = f"{'' if is_exact else 'at least '}{plural(most, 'key')}"
+    if keys := describe_conflicts(survey):
         shell.print(show.text(("Unresolved siblings", "bold yellow"), f" in {keys}."))
         shell.print("Without a merge function, a read raises ConflictError.")
         shell.notify(f"List the keys: {suggest.command('top', by='conflicts')}\n")

@@ -80,7 +80,8 @@ def backup(
     All nodes take a snapshot at once, while the ring stays online. Each snapshot includes siblings,
     tombstones, hints and ring state, and is verified. Together they contain every write
     acknowledged before the run began, even if the ring is changing. Exits with 5 if a node could
-    not be backed up, or if DIR already has a backup.
+    not be backed up, or if DIR already has a backup. Exits with 1 if --keep could delete nothing
+    because the rows were not checked.
 
     Backups contain the cluster secret, so protect them as you do the nodes.
     """
@@ -99,9 +100,10 @@ def backup(
         else:
             result = FetchResult(*back_up_nodes(shell.connection, into, node, timeout, progress))
     shell.add_warnings(_warnings(result))
+    code = exits.FAILED if keep and result.unchecked else exits.OK
     if shell.json:
         shell.emit(_backup_json(into, result))
-        return exits.UNHEALTHY if result.errors else exits.OK
+        return exits.UNHEALTHY if result.errors else code
     if result.backups:
         where = "this machine" if fetch else "each node's own machine"
         shell.notify(f"Took a backup into the directory {escaped(str(into))} on {where}.")
@@ -116,7 +118,7 @@ def backup(
             shell.print("No complete backup was deleted.")
         return exits.UNHEALTHY
     shell.notify(f"\nTo restore a node: {suggest.command('restore', into, c='FILE')}")
-    return exits.OK
+    return code
 
 
 def _backup_json(into: Path, result: FetchResult) -> dict[str, Any]:
@@ -235,7 +237,13 @@ def verify(shell: Shell, directory: Path) -> int:
     different runs. Exits with 1 if this machine could not check all of it.
     """
     from dynamo.backups.sets import verify_backup
+    from dynamo.backups.stores import find_stores
+    from dynamo.storage.engines import EngineMissing, require_engine
 
+    try:
+        require_engine(find_stores(directory).values())
+    except EngineMissing as error:
+        shell.notify(f"Only the files will be checked: {error}.")
     with shell.progress_callback() as progress:
         notes, keys, problems, is_readable, unchecked = verify_backup(directory, progress)
     if shell.json:

@@ -156,13 +156,15 @@ def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
 
     Runs the startup checks and writes nothing. Several files are also compared: nodes of one ring
     must agree on the members, cluster name, secret, n, r, w, partitions and first site. If a node
-    has a data directory, its file must also match the values stored there. The setting n stays
-    that of the ring's creation, even after `dynamo cluster replicas`.
+    has a data directory, this Python must be able to open it, and its file must match the values
+    stored there. The setting n stays that of the ring's creation, even after
+    `dynamo cluster replicas`.
 
     Also warns if a node's settings need more memory than this machine or container has.
 
     FILE defaults to dynamo.toml. Exits with 2 if a file is invalid or the files disagree.
     """
+    from dynamo.configfiles.stored_settings import check_startable
     from dynamo.server.config import ConfigError, load
     from dynamo.server.startup.memory_check import memory_problem
 
@@ -171,7 +173,9 @@ def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
     bad: dict[Path, Exception] = {}
     for path in chosen:
         try:
-            good[path] = load(path, os.environ, make=False)
+            settings = load(path, os.environ, make=False)
+            check_startable(settings)
+            good[path] = settings
         except ConfigError as error:
             bad[path] = error
     differences = list(_differences(good))

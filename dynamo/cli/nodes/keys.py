@@ -9,6 +9,7 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.admin.access_keys import (
+    change_grants,
     grants_text,
     list_access_keys,
     register_key,
@@ -24,6 +25,14 @@ from dynamo.client.formatting import escaped, join_words
 from dynamo.core.base import reports
 
 NAME = click.argument("name", metavar="NAME")
+ALLOW = click.option(
+    "--allow",
+    multiple=True,
+    required=True,
+    metavar="ROLES[:BUCKET[:PREFIX]]",
+    help="Roles to grant: read, write, delete, metrics or admin. The first three can be limited "
+    "to a bucket and key prefix. Can be repeated.",
+)
 OUT = click.option(
     "--out",
     type=click.Path(path_type=Path),
@@ -36,6 +45,7 @@ OUT = click.option(
     examples="""
     dynamo keys init secrets           the secrets for a ring of containers
     dynamo keys new shop --allow write:carts --allow read:catalog
+    dynamo keys change shop --allow write:carts    replace its permissions
     dynamo keys list
     dynamo keys rotate shop            add a new key; the old one works until revoked
     dynamo keys revoke shop --old
@@ -44,7 +54,7 @@ OUT = click.option(
     """
 )
 def keys() -> None:
-    """Create, rotate and revoke access keys for clients and nodes.
+    """Create, change, rotate and revoke access keys for clients and nodes.
 
     Requires a ring with authentication, which `dynamo config init` enables. A private key is a file
     readable only by its owner. The ring stores the public key and its permissions. To list the keys
@@ -84,14 +94,7 @@ def init(shell: Shell, directory: Path) -> None:
     """
 )
 @NAME
-@click.option(
-    "--allow",
-    multiple=True,
-    required=True,
-    metavar="ROLES[:BUCKET[:PREFIX]]",
-    help="Roles to grant: read, write, delete, metrics or admin. The first three can be limited "
-    "to a bucket and key prefix. Can be repeated.",
-)
+@ALLOW
 @OUT
 def new(shell: Shell, name: str, allow: tuple[str, ...], out: Path | None) -> None:
     """Create an access key for the client NAME.
@@ -99,8 +102,37 @@ def new(shell: Shell, name: str, allow: tuple[str, ...], out: Path | None) -> No
     The write and delete roles include read, and admin includes metrics. No other role implies
     another.
     """
+    from dynamo.admin.key_changes import check_new_name
+
     grants = [grant for text in allow for grant in _grants(text)]
+    require_key(shell.connection)
+    check_new_name(shell.connection, name, grants)
     _create_key(shell, name, out, grants)
+
+
+@command(examples="dynamo keys change shop --allow write:carts --allow write:wishes")
+@NAME
+@ALLOW
+@YES
+def change(shell: Shell, name: str, allow: tuple[str, ...], yes: bool) -> None:
+    """Replace the permissions of the client NAME.
+
+    List all permissions, including those that it keeps. Its key files stay valid, and running
+    clients need no restart. The last admin key keeps that role, and a node's key cannot be changed.
+    """
+    from dynamo.admin.key_changes import check_own_admin_role
+
+    grants = [grant for text in allow for grant in _grants(text)]
+    require_key(shell.connection)
+    before = {key["name"]: key["allow"] for key in list_access_keys(shell.connection)}
+    check_own_admin_role(shell.connection, name, grants)
+    access_key = change_grants(shell.connection, name, grants, shell.warn)
+    if shell.json:
+        shell.emit(access_key)
+        return
+    shell.print(escaped(f"{name} now has these permissions: {grants_text(access_key['allow'])}"))
+    if removed := [grant for grant in before.get(name, ()) if grant not in access_key["allow"]]:
+        shell.print(escaped(f"Removed: {grants_text(removed)}"))
 
 
 def _grants(text: str) -> list[list[str]]:
@@ -352,5 +384,5 @@ def renew(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
 
 
 list_.name = "list"
-for verb in (init, new, admit, list_, rotate, revoke, update, renew):
+for verb in (init, new, change, admit, list_, rotate, revoke, update, renew):
     keys.add_command(verb)

@@ -10,7 +10,7 @@ from typing import Any
 
 from dynamo.admin import key_view, suggest
 from dynamo.admin.buckets import properties_json
-from dynamo.admin.explain import decoded, inspect, next_step, notes, role
+from dynamo.admin.explain import decoded, inspect, next_step, notes, role, value_texts
 from dynamo.admin.key_view import KeyView, NodeVersion, Value
 from dynamo.admin.placement import key_placement
 from dynamo.admin.survey import collect_survey
@@ -25,7 +25,6 @@ from dynamo.client.formatting import (
     size_text,
     time_text,
     value_json,
-    value_text,
 )
 from dynamo.core.base.sort_keys import SortKey
 
@@ -223,13 +222,13 @@ def _values(view: KeyView) -> Any:
     rows = []
     now = time.time()
     ends = any(value.expires_ms for value in view.values)
-    for value in view.values:
+    for value, text in zip(view.values, value_texts(view.values, VALUE_CHARS), strict=True):
         dots = " = ".join(key_view.dot_text(view, dot) for dot in value.dots)
         when = value.stamp_ms / 1000
         rows.append(
             (
                 str(value.number) if value.number else "–",
-                _value_text(value),
+                _value_text(value, text),
                 dots,
                 f"{time_text(when)}, {duration_text(now - when)} ago",
                 *([_expiry(value, now)] if ends else []),
@@ -245,10 +244,9 @@ def _expiry(value: Value, now_s: float) -> str:
     return f"in {duration_text(left_s)}" if left_s > 0 else f"{duration_text(-left_s)} ago"
 
 
-def _value_text(value: Value) -> Any:
+def _value_text(value: Value, text: str | None) -> Any:
     if value.tombstone:
         return show.text(("deleted", "italic"))
-    if value.truncated:
+    if text is None:
         return show.text((f"{size_text(value.size)}, not shown", "italic"))
-    text = value_text(decoded(value), VALUE_CHARS)
     return text if value.number else show.text(f"{text} ", ("expired", "italic"))

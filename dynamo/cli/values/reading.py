@@ -27,6 +27,7 @@ from dynamo.client.formatting import (
     escaped_lines,
     key_json,
     key_text,
+    sibling_texts,
     time_text,
     value_json,
     value_text,
@@ -192,8 +193,8 @@ def sibling_table(values: list[Any], stamps: list[float]) -> Any:
     now = time.time()
     columns = ["", "VALUE", "WRITTEN"] if stamps else ["", "VALUE"]
     rows = []
-    for number, value in enumerate(values, 1):
-        row = [str(number), value_text(value)]
+    for number, text in enumerate(sibling_texts(values), 1):
+        row = [str(number), text]
         if stamps:
             stamp = stamps[number - 1]
             row.append(f"{time_text(stamp)}, {duration_text(now - stamp)} ago")

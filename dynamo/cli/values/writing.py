@@ -47,6 +47,9 @@ if TYPE_CHECKING:
     from dynamo.client.calls.results import Entry, Written
     from dynamo.client.errors import ConflictError
 
+SHORT_INPUT_BYTES = 64 << 10  # a longer input is checked against the ring's limit
+INPUT_FACTOR = 8  # JSON may be this much longer than the value that it describes
+
 AS = click.option(
     "--as",
     "kind",
@@ -127,7 +130,7 @@ def put(
         raise click.UsageError("--blind cannot be used with --context")
     if levels["if_match"] is not None and (blind or token is not None):
         raise click.UsageError("--if-match cannot be used with --blind or --context")
-    content = parse_value(value, kind)
+    content = parse_value(_value_bytes(shell, value), kind)
     context = None if blind else _context(token)
     view = _strict(shell, bucket)
     return _write(shell, key, bucket, lambda: view.put(key, content, context=context, **levels))
@@ -178,7 +181,7 @@ def add(shell: Shell, key: Key, value: str, kind: str, bucket: str | None, **opt
     The exit code is 8 if it already has one. This is not a lock: during node failures or network
     partitions, more than one add can succeed.
     """
-    content = parse_value(value, kind)
+    content = parse_value(_value_bytes(shell, value), kind)
     if not shell.bucket(bucket).add(key, content, **options):
         raise Refused(
             f"{key_text(key)} already has a value; nothing was changed", code="already_exists"
@@ -253,7 +256,7 @@ def resolve(
             return _nothing_to_resolve(shell, key, bucket, entry)
         write = partial(Raw(view, **levels).rewrite, key, values[pick - 1], bytes(entry.context))
     else:
-        content = parse_value(value or "", kind)
+        content = parse_value(_value_bytes(shell, value or ""), kind)
         if not context:
             entry = view.read(key)
             shell.note_degraded(entry.degraded)
@@ -292,9 +295,29 @@ def _nothing_to_resolve(shell: Shell, key: Key, bucket: str | None, entry: Entry
 # --- argument parsing -----------------------------------------------------------------------------
 
 
-def parse_value(text: str, kind: str) -> Any:
-    """The value to store: `text`, or stdin for "-", read as `kind` says."""
-    raw = sys.stdin.buffer.read() if text == "-" else os.fsencode(text)
+def _value_bytes(shell: Shell, text: str) -> bytes:
+    """Return `text`, or stdin for "-". Raises ValueTooLarge for input that cannot be stored."""
+    from dynamo.client.api.raw import Raw
+    from dynamo.client.errors import ValueTooLarge
+
+    if text != "-":
+        return os.fsencode(text)
+    data = sys.stdin.buffer.read(SHORT_INPUT_BYTES)
+    if len(data) < SHORT_INPUT_BYTES:
+        return data
+    _, value_bytes_max = Raw(shell.connection.client()).size_limits()
+    input_bytes_max = max(INPUT_FACTOR * value_bytes_max, SHORT_INPUT_BYTES)
+    data += sys.stdin.buffer.read(input_bytes_max + 1 - len(data))
+    if len(data) > input_bytes_max:
+        raise ValueTooLarge(
+            f"the input has more than {input_bytes_max:,} bytes; the limit for a value is "
+            f"{value_bytes_max:,}"
+        )
+    return data
+
+
+def parse_value(raw: bytes, kind: str) -> Any:
+    """Return the value to store, read as `kind` says."""
     if kind == "bytes":
         return raw
     try:

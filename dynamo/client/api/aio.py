@@ -30,12 +30,11 @@ from dynamo.client.api.unsupported import (
 from dynamo.client.api.watch_iterators import RETRY_FOR, AsyncWatch
 from dynamo.client.bucket_properties import Properties
 from dynamo.client.calls import buckets, clearing, conditional, modifying, operations
-from dynamo.client.calls.batch import MISSING, Progress
+from dynamo.client.calls.batch import MISSING, Flow, Progress
 from dynamo.client.calls.call_context import ReadArgs, WriteArgs, checked_merge
 from dynamo.client.calls.ranges import span_of
 from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.results import Entry, Results, Written
-from dynamo.client.calls.trace import explained
 from dynamo.client.calls.view import Key, View
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.drivers.asyncio_driver import AsyncioDriver
@@ -59,6 +58,10 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
 
     _unpickled_driver = UnpickledAsyncioDriver
 
+    if TYPE_CHECKING:
+
+        async def _run[R](self, flow: Flow[R], explain: bool = False) -> R: ...
+
     def _view(self) -> Callable[..., Any]:
         return AsyncBucket
 
@@ -74,6 +77,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
+        explain: bool = False,
     ) -> T | None: ...
     @overload
     async def get[D](
@@ -87,6 +91,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
+        explain: bool = False,
     ) -> T | D: ...
     async def get(
         self,
@@ -99,6 +104,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
         merge: Merge | None = None,
+        explain: bool = False,
     ) -> Any:
         """Return the key's value, or `default` if it has none.
 
@@ -106,10 +112,10 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         consistency level: a count, "one", "quorum" or "all". `pr` is how many of the responses must
         come from replicas, not fallback nodes. `sites` is how many sites must each meet that level:
         a count or "all". `timeout` is in seconds. Raises QuorumUnavailable or QuorumTimeout if too
-        few replicas respond.
+        few replicas respond. With `explain=True`, `dynamo.last_trace()` has the steps of the call.
         """
         options = ReadArgs(r, pr, sloppy, timeout, sites)
-        return await self._driver.run(operations.get(self._calls, key, default, options, merge))
+        return await self._run(operations.get(self._calls, key, default, options, merge), explain)
 
     async def read(
         self,
@@ -128,7 +134,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         of the request, as for `put` and `delete`.
         """
         flow = operations.read(self._calls, key, ReadArgs(r, pr, sloppy, timeout, sites))
-        return await self._driver.run(explained(flow) if explain else flow)
+        return await self._run(flow, explain)
 
     async def put(
         self,
@@ -160,7 +166,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         """
         options = WriteArgs(w, pw, sloppy, durable, ttl, timeout, sites)
         flow = operations.put(self._calls, key, value, context, options, if_match)
-        return await self._driver.run(explained(flow) if explain else flow)
+        return await self._run(flow, explain)
 
     @one_key
     async def delete(
@@ -184,7 +190,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         """
         options = WriteArgs(w, pw, sloppy, durable, timeout=timeout, sites=sites)
         flow = operations.delete(self._calls, key, context, options, if_match)
-        return await self._driver.run(explained(flow) if explain else flow)
+        return await self._run(flow, explain)
 
     async def add(
         self,
@@ -195,6 +201,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         w: Level | None = None,
         sites: Level | None = None,
         timeout: Seconds | None = None,
+        explain: bool = False,
     ) -> bool:
         """Store a value only if the key has none, and return whether it was stored.
 
@@ -202,7 +209,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         during failures several can succeed, and their values become siblings.
         """
         options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
-        return await self._driver.run(conditional.add(self._calls, key, value, options))
+        return await self._run(conditional.add(self._calls, key, value, options), explain)
 
     async def touch(
         self,
@@ -212,6 +219,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         w: Level | None = None,
         sites: Level | None = None,
         timeout: Seconds | None = None,
+        explain: bool = False,
     ) -> bool:
         """Make a key expire `ttl` from now, or never if None. Returns False if it has no value.
 
@@ -219,7 +227,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         raise ConflictError if there is no merge function.
         """
         options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
-        return await self._driver.run(conditional.touch(self._calls, key, options))
+        return await self._run(conditional.touch(self._calls, key, options), explain)
 
     async def ttl(
         self,
@@ -228,13 +236,14 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         r: Level | None = None,
         sites: Level | None = None,
         timeout: Seconds | None = None,
+        explain: bool = False,
     ) -> float | None:
         """Return the seconds until a key expires, or None if it has no expiry.
 
         Raises KeyMissing if the key has no value.
         """
         options = ReadArgs(r=r, timeout=timeout, sites=sites)
-        return await self._driver.run(conditional.time_left(self._calls, key, options))
+        return await self._run(conditional.time_left(self._calls, key, options), explain)
 
     # An untyped bucket. Only Any matches Never, and `fn` need not accept None.
     @overload
@@ -250,6 +259,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         timeout: Seconds | None = None,
         merge: Merge | None = None,
         ttl: Seconds | None = None,
+        explain: bool = False,
     ) -> Any: ...
     @overload
     async def modify(
@@ -264,6 +274,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
         ttl: Seconds | None = None,
+        explain: bool = False,
     ) -> T: ...
     @overload
     async def modify(
@@ -278,6 +289,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
         ttl: Seconds | None = None,
+        explain: bool = False,
     ) -> T: ...
     @overload
     async def modify(
@@ -292,6 +304,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
         ttl: Seconds | None = None,
+        explain: bool = False,
     ) -> T: ...
     @overload
     async def modify[D](
@@ -306,6 +319,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
         ttl: Seconds | None = None,
+        explain: bool = False,
     ) -> T: ...
     async def modify(
         self,
@@ -319,6 +333,7 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         timeout: Seconds | None = None,
         merge: Merge | None = None,
         ttl: Seconds | None = None,
+        explain: bool = False,
     ) -> Any:
         """Replace the value with `fn(value)` and return the result.
 
@@ -336,25 +351,25 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         """
         options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
         flow = operations.modify(self._calls, key, fn, default, must_exist, options, merge)
-        return await self._driver.run(flow)
+        return await self._run(flow, explain)
 
     @overload
-    async def pop(self, key: Key) -> T: ...
+    async def pop(self, key: Key, *, explain: bool = False) -> T: ...
     @overload
-    async def pop[D](self, key: Key, default: D) -> T | D: ...
-    async def pop(self, key: Key, default: Any = MISSING) -> Any:
+    async def pop[D](self, key: Key, default: D, *, explain: bool = False) -> T | D: ...
+    async def pop(self, key: Key, default: Any = MISSING, *, explain: bool = False) -> Any:
         """Delete a key and return its value. If it has none, return `default` or raise KeyMissing.
 
         One of several racing clients gets the value, or one per side of a network partition.
         """
-        return await self._driver.run(modifying.pop(self._calls, key, default))
+        return await self._run(modifying.pop(self._calls, key, default), explain)
 
-    async def setdefault(self, key: Key, value: T) -> T:
+    async def setdefault(self, key: Key, value: T, *, explain: bool = False) -> T:
         """Return the key's value. If it has none, store and return `value`.
 
         One of several racing clients stores its value, or one per side of a network partition.
         """
-        current: T = await self._driver.run(modifying.setdefault(self._calls, key, value))
+        current: T = await self._run(modifying.setdefault(self._calls, key, value), explain)
         return current
 
     async def get_many(
@@ -422,12 +437,39 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         flow = operations.delete_many(self._calls, keys, options, raise_on_error, progress)
         return await self._driver.run_batch(flow)
 
+    async def modify_many(
+        self,
+        keys: Iterable[Key],
+        fn: Callable[[T], T],
+        default: T | None = None,
+        *,
+        must_exist: bool = False,
+        w: Level | None = None,
+        sites: Level | None = None,
+        timeout: Seconds | None = None,
+        merge: Callable[[list[T]], T] | None = None,
+        ttl: Seconds | None = None,
+        raise_on_error: bool = True,
+        progress: Progress | None = None,
+    ) -> Results:
+        """Call `modify` on many keys concurrently, not atomically. Each has its own timeout.
+
+        `.found` has the new values. `fn` receives `default` for a key that has no value, or with
+        `must_exist=True`, that key is in `.missing`. Raises BatchError, with the partial
+        `.results`, if a key fails or `fn` raises an exception for it.
+        """
+        options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
+        modifier = operations.modifier(self._calls, fn, default, must_exist, options, merge)
+        flow = operations.modify_many(self._calls, keys, modifier, raise_on_error, progress)
+        return await self._driver.run_batch(flow)
+
     async def delete_all(
         self,
         prefix: Key = "",
         *,
         rate: float | None = clearing.RATE,
         progress: Progress | None = None,
+        all_buckets: bool = False,
     ) -> int:
         """Delete every key in this bucket that starts with `prefix`, and return the count.
 
@@ -435,10 +477,12 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         read survives. `rate` limits keys per second (None for no limit). `progress` is called with
         the running count. It is not atomic: after an error, call it again to delete the rest.
 
-        `prefix` is not a pattern: pass "user:", because "user:*" matches only a literal `*`.
+        `prefix` is not a pattern: pass "user:", because "user:*" matches only a literal `*`. It
+        includes the groups whose names start with it. With `all_buckets`, which needs a prefix,
+        the keys are deleted from every bucket of the ring.
         """
         return await self._driver.run_batch(
-            operations.delete_all(self._calls, prefix, rate, progress)
+            operations.delete_all(self._calls, prefix, rate, progress, all_buckets)
         )
 
     def batch(self) -> AsyncBatch[T]:
@@ -459,12 +503,13 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
         after: str | None = None,
         r: Level | None = None,
         partial: bool = False,
+        all_buckets: bool = False,
     ) -> AsyncScan[T]:
         """Iterate with `async for` over the keys that start with `prefix`, yielding entries.
 
         Do not await this call. See `Bucket.scan` for the options and guarantees.
         """
-        return AsyncScan(self, self._calls.scan(prefix, after, r, partial))
+        return AsyncScan(self, self._calls.scan(prefix, after, r, partial, all_buckets))
 
     def watch(
         self,
@@ -608,33 +653,37 @@ class AsyncBucket[T](Picklable, UnsupportedMethods, View[T]):
     # --- CRDTs ----------------------------------------------------------------------------------
 
     @only_a_key(A_COUNTER)
-    def counter(self, key: Key, *, ttl: Seconds | None = None) -> AsyncCounter:
+    def counter(
+        self, key: Key, *, ttl: Seconds | None = None, explain: bool = False
+    ) -> AsyncCounter:
         """Return a handle to the counter CRDT at `key`, which need not exist yet.
 
         For every CRDT type, an update through a handle with `ttl` makes the key expire that many
         seconds later. An update without `ttl` keeps the current expiry.
         """
-        return AsyncCounter(self, key, ttl)
+        return AsyncCounter(self._explaining(explain), key, ttl)
 
     @only_a_key(A_SET)
-    def set(self, key: Key, *, ttl: Seconds | None = None) -> AsyncSet:
+    def set(self, key: Key, *, ttl: Seconds | None = None, explain: bool = False) -> AsyncSet:
         """Return a handle to the set CRDT at `key`. To store a plain value, use `put`."""
-        return AsyncSet(self, key, ttl)
+        return AsyncSet(self._explaining(explain), key, ttl)
 
     @only_a_key(A_REGISTER)
-    def register(self, key: Key, *, ttl: Seconds | None = None) -> AsyncRegister:
+    def register(
+        self, key: Key, *, ttl: Seconds | None = None, explain: bool = False
+    ) -> AsyncRegister:
         """Return a handle to the last-write-wins register at `key`. It never has siblings."""
-        return AsyncRegister(self, key, ttl)
+        return AsyncRegister(self._explaining(explain), key, ttl)
 
     @only_a_key(A_FLAG)
-    def flag(self, key: Key, *, ttl: Seconds | None = None) -> AsyncFlag:
+    def flag(self, key: Key, *, ttl: Seconds | None = None, explain: bool = False) -> AsyncFlag:
         """Return a handle to the boolean flag CRDT at `key`."""
-        return AsyncFlag(self, key, ttl)
+        return AsyncFlag(self._explaining(explain), key, ttl)
 
     @only_a_key(A_MAP)
-    def map(self, key: Key, *, ttl: Seconds | None = None) -> AsyncMap:
+    def map(self, key: Key, *, ttl: Seconds | None = None, explain: bool = False) -> AsyncMap:
         """Return a handle to the map CRDT at `key`. A `with` block updates it in one write."""
-        return AsyncMap(self, key, ttl)
+        return AsyncMap(self._explaining(explain), key, ttl)
 
     if not TYPE_CHECKING:
         clear = Unsupported("clear", DELETE_ALL)

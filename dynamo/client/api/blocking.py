@@ -27,13 +27,12 @@ from dynamo.client.api.unsupported import (
 from dynamo.client.api.watch_iterators import RETRY_FOR, Watch
 from dynamo.client.bucket_properties import Properties
 from dynamo.client.calls import buckets, clearing, conditional, modifying, operations
-from dynamo.client.calls.batch import MISSING, Progress
+from dynamo.client.calls.batch import MISSING, Flow, Progress
 from dynamo.client.calls.call_context import ReadArgs, WriteArgs, checked_merge
 from dynamo.client.calls.operations import refuse_scan
 from dynamo.client.calls.ranges import span_of
 from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.results import Entry, Results, Written
-from dynamo.client.calls.trace import explained
 from dynamo.client.calls.view import Key, View
 from dynamo.client.causality.callers import Callers
 from dynamo.client.causality.context import AUTO, Auto, Context
@@ -59,6 +58,10 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
 
     _unpickled_driver = UnpickledDriver
 
+    if TYPE_CHECKING:
+
+        def _run[R](self, flow: Flow[R], explain: bool = False) -> R: ...
+
     def _view(self) -> Callable[..., Any]:
         return Bucket
 
@@ -74,6 +77,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
+        explain: bool = False,
     ) -> T | None: ...
     @overload
     def get[D](
@@ -87,6 +91,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
+        explain: bool = False,
     ) -> T | D: ...
     def get(
         self,
@@ -99,6 +104,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
         merge: Merge | None = None,
+        explain: bool = False,
     ) -> Any:
         """Return the key's value, or `default` if it has none.
 
@@ -106,12 +112,13 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         consistency level: a count, "one", "quorum" or "all". `pr` is how many of the responses must
         come from replicas, not fallback nodes. `sites` is how many sites must each meet that level:
         a count or "all". `timeout` is in seconds. Raises QuorumUnavailable or QuorumTimeout if too
-        few replicas respond.
+        few replicas respond. With `explain=True`, `dynamo.last_trace()` has the steps of the call.
         """
-        if r is pr is sites is sloppy is timeout is None and (hit := self._hit(key, default)):
+        is_plain = r is pr is sites is sloppy is timeout is None and not explain
+        if is_plain and (hit := self._hit(key, default)):
             return hit[0]
         options = ReadArgs(r, pr, sloppy, timeout, sites)
-        return self._driver.run(operations.get(self._calls, key, default, options, merge))
+        return self._run(operations.get(self._calls, key, default, options, merge), explain)
 
     def read(
         self,
@@ -130,7 +137,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         of the request, as for `put` and `delete`.
         """
         flow = operations.read(self._calls, key, ReadArgs(r, pr, sloppy, timeout, sites))
-        return self._driver.run(explained(flow) if explain else flow)
+        return self._run(flow, explain)
 
     def put(
         self,
@@ -162,7 +169,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         """
         options = WriteArgs(w, pw, sloppy, durable, ttl, timeout, sites)
         flow = operations.put(self._calls, key, value, context, options, if_match)
-        return self._driver.run(explained(flow) if explain else flow)
+        return self._run(flow, explain)
 
     @one_key
     def delete(
@@ -186,7 +193,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         """
         options = WriteArgs(w, pw, sloppy, durable, timeout=timeout, sites=sites)
         flow = operations.delete(self._calls, key, context, options, if_match)
-        return self._driver.run(explained(flow) if explain else flow)
+        return self._run(flow, explain)
 
     def add(
         self,
@@ -197,6 +204,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         w: Level | None = None,
         sites: Level | None = None,
         timeout: Seconds | None = None,
+        explain: bool = False,
     ) -> bool:
         """Store a value only if the key has none, and return whether it was stored.
 
@@ -204,7 +212,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         during failures several can succeed, and their values become siblings.
         """
         options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
-        return self._driver.run(conditional.add(self._calls, key, value, options))
+        return self._run(conditional.add(self._calls, key, value, options), explain)
 
     def touch(
         self,
@@ -214,6 +222,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         w: Level | None = None,
         sites: Level | None = None,
         timeout: Seconds | None = None,
+        explain: bool = False,
     ) -> bool:
         """Make a key expire `ttl` from now, or never if None. Returns False if it has no value.
 
@@ -221,7 +230,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         raise ConflictError if there is no merge function.
         """
         options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
-        return self._driver.run(conditional.touch(self._calls, key, options))
+        return self._run(conditional.touch(self._calls, key, options), explain)
 
     def ttl(
         self,
@@ -230,13 +239,14 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         r: Level | None = None,
         sites: Level | None = None,
         timeout: Seconds | None = None,
+        explain: bool = False,
     ) -> float | None:
         """Return the seconds until a key expires, or None if it has no expiry.
 
         Raises KeyMissing if the key has no value.
         """
         options = ReadArgs(r=r, timeout=timeout, sites=sites)
-        return self._driver.run(conditional.time_left(self._calls, key, options))
+        return self._run(conditional.time_left(self._calls, key, options), explain)
 
     # An untyped bucket. Only Any matches Never, and `fn` need not accept None.
     @overload
@@ -252,6 +262,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         timeout: Seconds | None = None,
         merge: Merge | None = None,
         ttl: Seconds | None = None,
+        explain: bool = False,
     ) -> Any: ...
     @overload
     def modify(
@@ -266,6 +277,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
         ttl: Seconds | None = None,
+        explain: bool = False,
     ) -> T: ...
     @overload
     def modify(
@@ -280,6 +292,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
         ttl: Seconds | None = None,
+        explain: bool = False,
     ) -> T: ...
     @overload
     def modify(
@@ -294,6 +307,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
         ttl: Seconds | None = None,
+        explain: bool = False,
     ) -> T: ...
     @overload
     def modify[D](
@@ -308,6 +322,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         timeout: Seconds | None = None,
         merge: Callable[[list[T]], T] | None = None,
         ttl: Seconds | None = None,
+        explain: bool = False,
     ) -> T: ...
     def modify(
         self,
@@ -321,6 +336,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         timeout: Seconds | None = None,
         merge: Merge | None = None,
         ttl: Seconds | None = None,
+        explain: bool = False,
     ) -> Any:
         """Replace the value with `fn(value)` and return the result.
 
@@ -338,25 +354,25 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         """
         options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
         flow = operations.modify(self._calls, key, fn, default, must_exist, options, merge)
-        return self._driver.run(flow)
+        return self._run(flow, explain)
 
     @overload
-    def pop(self, key: Key) -> T: ...
+    def pop(self, key: Key, *, explain: bool = False) -> T: ...
     @overload
-    def pop[D](self, key: Key, default: D) -> T | D: ...
-    def pop(self, key: Key, default: Any = MISSING) -> Any:
+    def pop[D](self, key: Key, default: D, *, explain: bool = False) -> T | D: ...
+    def pop(self, key: Key, default: Any = MISSING, *, explain: bool = False) -> Any:
         """Delete a key and return its value. If it has none, return `default` or raise KeyMissing.
 
         One of several racing clients gets the value, or one per side of a network partition.
         """
-        return self._driver.run(modifying.pop(self._calls, key, default))
+        return self._run(modifying.pop(self._calls, key, default), explain)
 
-    def setdefault(self, key: Key, value: T) -> T:
+    def setdefault(self, key: Key, value: T, *, explain: bool = False) -> T:
         """Return the key's value. If it has none, store and return `value`.
 
         One of several racing clients stores its value, or one per side of a network partition.
         """
-        current: T = self._driver.run(modifying.setdefault(self._calls, key, value))
+        current: T = self._run(modifying.setdefault(self._calls, key, value), explain)
         return current
 
     def get_many(
@@ -424,12 +440,39 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         flow = operations.delete_many(self._calls, keys, options, raise_on_error, progress)
         return self._driver.run_batch(flow)
 
+    def modify_many(
+        self,
+        keys: Iterable[Key],
+        fn: Callable[[T], T],
+        default: T | None = None,
+        *,
+        must_exist: bool = False,
+        w: Level | None = None,
+        sites: Level | None = None,
+        timeout: Seconds | None = None,
+        merge: Callable[[list[T]], T] | None = None,
+        ttl: Seconds | None = None,
+        raise_on_error: bool = True,
+        progress: Progress | None = None,
+    ) -> Results:
+        """Call `modify` on many keys concurrently, not atomically. Each has its own timeout.
+
+        `.found` has the new values. `fn` receives `default` for a key that has no value, or with
+        `must_exist=True`, that key is in `.missing`. Raises BatchError, with the partial
+        `.results`, if a key fails or `fn` raises an exception for it.
+        """
+        options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
+        modifier = operations.modifier(self._calls, fn, default, must_exist, options, merge)
+        flow = operations.modify_many(self._calls, keys, modifier, raise_on_error, progress)
+        return self._driver.run_batch(flow)
+
     def delete_all(
         self,
         prefix: Key = "",
         *,
         rate: float | None = clearing.RATE,
         progress: Progress | None = None,
+        all_buckets: bool = False,
     ) -> int:
         """Delete every key in this bucket that starts with `prefix`, and return the count.
 
@@ -437,9 +480,13 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         read survives. `rate` limits keys per second (None for no limit). `progress` is called with
         the running count. It is not atomic: after an error, call it again to delete the rest.
 
-        `prefix` is not a pattern: pass "user:", because "user:*" matches only a literal `*`.
+        `prefix` is not a pattern: pass "user:", because "user:*" matches only a literal `*`. It
+        includes the groups whose names start with it. With `all_buckets`, which needs a prefix,
+        the keys are deleted from every bucket of the ring.
         """
-        return self._driver.run_batch(operations.delete_all(self._calls, prefix, rate, progress))
+        return self._driver.run_batch(
+            operations.delete_all(self._calls, prefix, rate, progress, all_buckets)
+        )
 
     def batch(self) -> Batch[T]:
         """Collect puts and deletes, and send them when the block ends. This is not atomic.
@@ -459,6 +506,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         after: str | None = None,
         r: Level | None = None,
         partial: bool = False,
+        all_buckets: bool = False,
     ) -> Scan[T]:
         """Iterate over the keys that start with `prefix`, yielding a LiveEntry for each.
 
@@ -478,10 +526,11 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
 
         A scan visits every partition, whatever the prefix; to list related keys, use a `group`.
         It includes the groups whose names start with `prefix`; their entries have `.group` set.
+        With `all_buckets`, it covers every bucket of the ring, and `.bucket` tells them apart.
 
         `entry.value` applies the bucket's merge function, and does not write the result back.
         """
-        return Scan(self, self._calls.scan(prefix, after, r, partial))
+        return Scan(self, self._calls.scan(prefix, after, r, partial, all_buckets))
 
     def watch(
         self,
@@ -640,33 +689,33 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
     # --- CRDTs ----------------------------------------------------------------------------------
 
     @only_a_key(A_COUNTER)
-    def counter(self, key: Key, *, ttl: Seconds | None = None) -> Counter:
+    def counter(self, key: Key, *, ttl: Seconds | None = None, explain: bool = False) -> Counter:
         """Return a handle to the counter CRDT at `key`, which need not exist yet.
 
         For every CRDT type, an update through a handle with `ttl` makes the key expire that many
         seconds later. An update without `ttl` keeps the current expiry.
         """
-        return Counter(self, key, ttl)
+        return Counter(self._explaining(explain), key, ttl)
 
     @only_a_key(A_SET)
-    def set(self, key: Key, *, ttl: Seconds | None = None) -> Set:
+    def set(self, key: Key, *, ttl: Seconds | None = None, explain: bool = False) -> Set:
         """Return a handle to the set CRDT at `key`. To store a plain value, use `put`."""
-        return Set(self, key, ttl)
+        return Set(self._explaining(explain), key, ttl)
 
     @only_a_key(A_REGISTER)
-    def register(self, key: Key, *, ttl: Seconds | None = None) -> Register:
+    def register(self, key: Key, *, ttl: Seconds | None = None, explain: bool = False) -> Register:
         """Return a handle to the last-write-wins register at `key`. It never has siblings."""
-        return Register(self, key, ttl)
+        return Register(self._explaining(explain), key, ttl)
 
     @only_a_key(A_FLAG)
-    def flag(self, key: Key, *, ttl: Seconds | None = None) -> Flag:
+    def flag(self, key: Key, *, ttl: Seconds | None = None, explain: bool = False) -> Flag:
         """Return a handle to the boolean flag CRDT at `key`."""
-        return Flag(self, key, ttl)
+        return Flag(self._explaining(explain), key, ttl)
 
     @only_a_key(A_MAP)
-    def map(self, key: Key, *, ttl: Seconds | None = None) -> Map:
+    def map(self, key: Key, *, ttl: Seconds | None = None, explain: bool = False) -> Map:
         """Return a handle to the map CRDT at `key`. A `with` block updates it in one write."""
-        return Map(self, key, ttl)
+        return Map(self._explaining(explain), key, ttl)
 
     # --- dict-style access --------------------------------------------------------------------
 
@@ -674,14 +723,16 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         """Return the result of a plain `get` if the client's cache has it."""
         callers: Callers = self._calls.callers  # type: ignore[assignment]
         cached_get = callers.cached_get
-        return None if cached_get is None else cached_get(self._calls, key, default, records)
+        if cached_get is None or self._calls.options.explain:
+            return None
+        return cached_get(self._calls, key, default, records)
 
     def __getitem__(self, key: Key) -> T:
         if hit := self._hit(key, MISSING):
             if hit[0] is MISSING:
                 raise KeyMissing(f"{key!r} has no value", op="get", key=key)
             return cast(T, hit[0])
-        return cast(T, self._driver.run(operations.get_item(self._calls, key)))
+        return cast(T, self._run(operations.get_item(self._calls, key)))
 
     def __setitem__(self, key: Key, value: T) -> None:
         self.put(key, value)
@@ -690,7 +741,7 @@ class Bucket[T](Picklable, UnsupportedMethods, View[T]):
         self.delete(key)
 
     def __contains__(self, key: Key) -> bool:
-        return self._driver.run(operations.contains(self._calls, key))
+        return self._run(operations.contains(self._calls, key))
 
     def __bool__(self) -> bool:
         return True

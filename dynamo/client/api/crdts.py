@@ -86,7 +86,7 @@ class _Wire:
 
     def put(self, changes: list[Change]) -> Any:
         flow = update(self._view._calls, self._key, self._kind, changes, self._ttl)
-        return self._view._driver.run(flow)
+        return self._view._run(flow)
 
     def get(self) -> Any:
         return self._read(value(self._view._calls, self._key, self._kind))
@@ -95,11 +95,11 @@ class _Wire:
         return self._read(field_value(self._view._calls, self._key, name))
 
     def _read(self, flow: Flow[Any]) -> Any:
-        result = self._view._driver.run(flow)
+        result = self._view._run(flow)
         return _PendingValue(result) if isinstance(result, CoroutineType) else result
 
     def contains(self, element: Hashable) -> bool:
-        is_member: bool = self._view._driver.run(contains(self._view._calls, self._key, element))
+        is_member: bool = self._view._run(contains(self._view._calls, self._key, element))
         return is_member
 
     def __repr__(self) -> str:

@@ -142,10 +142,14 @@ def only_a_key[F: Callable[..., Any]](hint: str) -> Callable[[F], F]:
 
     def decorate(call: F) -> F:
         @wraps(call)
-        def checked(self: Any, key: Any, *more: Any, ttl: Any = None, **options: Any) -> Any:
+        def checked(
+            self: Any, key: Any, *more: Any, ttl: Any = None, explain: Any = False, **options: Any
+        ) -> Any:
             if more or options:
-                raise WrongType(f"{call.__name__}() accepts only a key and ttl=", hint=hint)
-            return call(self, key, ttl=ttl)
+                raise WrongType(
+                    f"{call.__name__}() accepts only a key, ttl= and explain=", hint=hint
+                )
+            return call(self, key, ttl=ttl, explain=explain)
 
         return cast(F, checked)
 

@@ -344,8 +344,9 @@ def batch(
     raise_on_error: bool,
     pacing: Pacing,
     progress: Progress | None = None,
+    will_write: bool = False,
 ) -> BatchFlow:
-    """Run (key, flow) pairs and collect the outcomes by key."""
+    """Run (key, flow) pairs and collect the outcomes by key. For `will_write`, see `stream`."""
     results = Results()
     done = 0
 
@@ -361,7 +362,7 @@ def batch(
         else:
             results.found[key] = value
 
-    yield from stream(flows, ended, pacing)
+    yield from stream(flows, ended, pacing, will_write)
     if progress is not None and done % PROGRESS_KEYS:
         progress(done)
     if raise_on_error:

@@ -28,6 +28,7 @@ from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams, PutParams
+from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
 from dynamo.core.values.crdt import covers
@@ -354,14 +355,25 @@ class CallContext:
             )
 
     def scan(
-        self, prefix: Key, after: str | None = None, r: Level | None = None, partial: bool = False
+        self,
+        prefix: Key,
+        after: str | None = None,
+        r: Level | None = None,
+        partial: bool = False,
+        all_buckets: bool = False,
     ) -> ScanWalk:
-        """Start a scan of this bucket's keys that begin with `prefix`."""
+        """Start a scan of the keys that begin with `prefix`, in this bucket or in all."""
         if after is not None and not isinstance(after, str):
             raise WrongType(f"after= must be a cursor string, not {type(after).__name__}")
         if self.group_prefix and not isinstance(prefix, str | bytes):
             raise WrongType(f"prefix must be str or bytes, not {type(prefix).__name__}")
+        if type(all_buckets) is not bool:
+            raise ConfigurationError(f"all_buckets must be True or False, not {all_buckets!r}")
+        if all_buckets and self.group_prefix:
+            raise ConfigurationError("a scan of all buckets cannot be limited to one group")
         match = (self.group_prefix or self.prefix) if prefix in ("", b"") else self.full_key(prefix)
+        if all_buckets:
+            match = groups.in_all_buckets(match.removeprefix(self.prefix))
         return self.scan_full_keys(match, after or None, r, partial)
 
     def scan_full_keys(

@@ -45,6 +45,7 @@ def delete_all(
     progress: Progress | None,
     selects: Callable[[ScannedKey], bool] | None = None,
     delete: Callable[[CallContext, ScannedKey], Flow[bool]] | None = None,
+    all_buckets: bool = False,
 ) -> Generator[list[Op], list[Op], int]:
     """Delete the keys that start with `prefix` and pass `selects`, and return their number.
 
@@ -56,7 +57,9 @@ def delete_all(
         raise ConfigurationError(f"rate must be a positive number of keys per second, not {rate!r}")
     if progress is not None and not callable(progress):
         raise ConfigurationError(f"progress must be a function, not {progress!r}")
-    walk, flow_of = calls.scan(prefix), delete or delete_scanned
+    if all_buckets and not prefix:
+        raise ConfigurationError("deleting from all buckets needs a prefix")
+    walk, flow_of = calls.scan(prefix, all_buckets=all_buckets), delete or delete_scanned
     failure: Exception | None = None
     size = GROUP_KEYS if rate is None else int(max(1, min(GROUP_KEYS, rate / 10)))
     deleted = next_ms = 0

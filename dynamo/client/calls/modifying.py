@@ -125,6 +125,15 @@ def modify(
     return value
 
 
+def check_function(change: object) -> None:
+    """Raise WrongType unless `change` can be the function of `modify`."""
+    if not callable(change):
+        raise WrongType(
+            f"modify() takes a function of the current value, not {type(change).__name__}",
+            hint="To store a value, use put(key, value)",
+        )
+
+
 def changed_value(
     calls: CallContext,
     key: Key,
@@ -134,11 +143,6 @@ def changed_value(
     merge: Merge,
 ) -> Any:
     """Call the function of `modify` with a response's value, and return its result."""
-    if not callable(change):
-        raise WrongType(
-            f"modify() takes a function of the current value, not {type(change).__name__}",
-            hint="To store a value, use put(key, value)",
-        )
     values = read.values
     # A function that mutates its argument must not change the caller's default.
     start = deepcopy(default) if isinstance(default, MUTABLE) else default

@@ -173,6 +173,7 @@ def listed_entry(calls: CallContext, scanned: ScannedKey) -> LiveEntry[Any]:
     An error of the merge function therefore does not end the listing.
     """
     entry = scanned_entry(calls, scanned, LiveEntry)
+    entry._full = scanned.full
     if len(entry.siblings) > 1 and (merge := calls.merge_function()) is not merges.raise_:
         # This decodes the siblings again, in case the function changes its arguments.
         arguments = calls, entry.key, response_of(scanned.op), merge, None, False
@@ -240,13 +241,30 @@ def modify(
     merge: Merge | None,
 ) -> Flow[Any]:
     """Replace a key's value with the result of `change`."""
+    return modifier(calls, change, default, must_exist, options, merge, False)(key)
+
+
+def modifier(
+    calls: CallContext,
+    change: Callable[[Any], Any],
+    default: Any,
+    must_exist: bool,
+    options: WriteArgs,
+    merge: Merge | None,
+    is_bulk: bool = True,
+) -> Callable[[Key], Flow[Any]]:
+    """Validate the arguments of `modify`, and return a function that starts it for a key."""
     if type(must_exist) is not bool:
         raise ConfigurationError(f"must_exist must be True or False, not {must_exist!r}")
-    if not must_exist:
-        return modifying.modify(calls, key, change, default, options, merge)
-    if default is not None:
+    if must_exist and default is not None:
         raise ConfigurationError("must_exist=True cannot be combined with a default")
-    return conditional.modify_existing(calls, key, change, options, merge)
+    modifying.check_function(change)
+    if is_bulk:
+        calls.put_params(options)
+        calls.merge_function(merge)
+    if must_exist:
+        return lambda key: conditional.modify_existing(calls, key, change, options, merge, is_bulk)
+    return lambda key: modifying.modify(calls, key, change, default, options, merge)
 
 
 def put_keeping_expiry(
@@ -299,9 +317,11 @@ def _batch(
     flows: Iterable[tuple[Key, Flow[Any]]],
     raise_on_error: bool | None,
     progress: Progress | None,
+    will_write: bool = False,
 ) -> BatchFlow:
     """Run one flow per key. If the client switches rings, all remaining keys fail."""
-    flow = batch(flows, raise_on_error is None or bool(raise_on_error), calls.pacing(), progress)
+    raises = raise_on_error is None or bool(raise_on_error)
+    flow = batch(flows, raises, calls.pacing(), progress, will_write)
     return Binding("batch").apply(flow, interrupt=False)
 
 
@@ -370,11 +390,31 @@ def delete_many(
     return _batch(calls, flows, raise_on_error, progress)
 
 
+def modify_many(
+    calls: CallContext,
+    keys: Iterable[Key],
+    modify_one: Callable[[Key], Flow[Any]],
+    raise_on_error: bool,
+    progress: Progress | None,
+) -> BatchFlow:
+    """Run the flows of a `modifier` concurrently. An invalid key raises before any request."""
+    if isinstance(keys, str | bytes):
+        raise WrongType("modify_many takes an iterable of keys; for one key, use modify")
+    unique = {calls.full_key(key): key for key in keys}
+    flows = ((key, deferred(partial(modify_one, key))) for key in unique.values())
+    return _batch(calls, flows, raise_on_error, progress, will_write=True)
+
+
 def delete_all(
-    calls: CallContext, prefix: Key, rate: float | None, progress: Progress | None
+    calls: CallContext,
+    prefix: Key,
+    rate: float | None,
+    progress: Progress | None,
+    all_buckets: bool = False,
 ) -> Generator[list[Op], list[Op], int]:
     """Run `clearing.delete_all`, which fails if the client switches rings."""
-    return Binding("delete_all").apply(clearing.delete_all(calls, prefix, rate, progress))
+    flow = clearing.delete_all(calls, prefix, rate, progress, all_buckets=all_buckets)
+    return Binding("delete_all").apply(flow)
 
 
 def count(

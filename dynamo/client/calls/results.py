@@ -10,6 +10,7 @@ from dynamo.client.calls.responses import Identical
 from dynamo.client.causality.context import Context
 from dynamo.client.errors import BatchError, ConflictError, LocalFunction, portable
 from dynamo.client.traces import Trace
+from dynamo.core.base import groups, sort_keys
 
 
 def etag_of(context: bytes, stamps: list[float]) -> str:
@@ -148,7 +149,19 @@ class LiveEntry[T](Entry[T]):
     `siblings` and `conflict` still describe what is stored.
     """
 
-    __slots__ = ()
+    __slots__ = ("_full",)
+
+    _full: bytes
+
+    @property
+    def bucket(self) -> str | bytes:
+        """The name of the key's bucket. It is bytes only if it is not UTF-8."""
+        return sort_keys.text(groups.split(self._full).bucket)
+
+    def __reduce__(self) -> Any:
+        kind, arguments, state = super().__reduce__()
+        slots = {"_full": getattr(self, "_full", b"")}  # absent in the pickles of 0.10.0
+        return kind, arguments, (None, slots | state[1] if state else slots)
 
     if TYPE_CHECKING:
 

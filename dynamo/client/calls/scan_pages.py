@@ -135,7 +135,8 @@ class Pager:
         """With `allows_lost`, a listing counts even if it includes a lost range."""
         self.with_values = False
         self.left_out: dict[str, int] = {}  # replica -> fetches that skip it
-        self._match = match
+        is_all = groups.covers_all_buckets(match)
+        self._match, self._key_prefix = (b"", match[1:]) if is_all else (match, b"")
         self._allows_lost = allows_lost
         self._partitions = 0
         self._old_nodes: set[str] = set()
@@ -263,6 +264,7 @@ class Pager:
             share=share,
             shares=shares,
             more=more,
+            key_prefix=self._key_prefix,
         )
 
     def _checked(

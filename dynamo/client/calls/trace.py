@@ -8,16 +8,20 @@ Clocks are never compared: a coordinator's steps are timed from when the client 
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from typing import Any, cast
 
 from msgspec.structs import replace
 
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.results import Entry, Written
 from dynamo.client.errors import DynamoError
-from dynamo.client.protocol.op import CLIENT, Op
+from dynamo.client.protocol.op import CLIENT, PAUSE, Op
 from dynamo.client.traces import Step as Step
 from dynamo.client.traces import Trace as Trace
 from dynamo.core.base import messages as m
+
+_last_trace: ContextVar[Trace | None] = ContextVar("dynamo_last_trace", default=None)
 
 
 def summary(op: Op, answered: list[str]) -> Trace:
@@ -26,8 +30,16 @@ def summary(op: Op, answered: list[str]) -> Trace:
     return Trace(op.coordinator, answered, asked, (op.ended_ms - op.started_ms) / 1000)
 
 
+def last_trace() -> Trace | None:
+    """Return the trace of the last call with `explain=True` in this thread or asyncio task.
+
+    It is None if there was no such call, or if that sent no request.
+    """
+    return _last_trace.get()
+
+
 def explained[R](flow: Flow[R]) -> Flow[R]:
-    """Run a flow, and attach the trace to its result or exception."""
+    """Run a flow, and record its trace. An Entry, a Written or an error gets it too."""
     builder = _TraceBuilder()
     try:
         op = next(flow)
@@ -37,12 +49,14 @@ def explained[R](flow: Flow[R]) -> Flow[R]:
             builder.end(op)
             op = flow.send(op)
     except StopIteration as stop:
-        result: Any = stop.value
-        result.trace = builder.trace()
-        return cast(R, result)
+        if isinstance(stop.value, Entry | Written):
+            stop.value.trace = builder.trace() or stop.value.trace
+        return cast(R, stop.value)
     except DynamoError as error:
         error.trace = builder.trace()
         raise
+    finally:
+        _last_trace.set(builder.trace())
 
 
 class _TraceBuilder:
@@ -56,6 +70,10 @@ class _TraceBuilder:
         self._behind: dict[str, None] = {}
 
     def begin(self, op: Op) -> None:
+        if op.kind == PAUSE:
+            return
+        if op.kind is m.Put and self._ops and self._ops[-1].kind is m.Get:
+            self._notes.append((self._ops[-1].ended_ms, CLIENT, "has read the key, and writes it"))
         self._ops.append(op)
         op.notes = self._notes
         if op.kind in (m.Put, m.Get):
@@ -63,10 +81,14 @@ class _TraceBuilder:
 
     def end(self, op: Op) -> None:
         """Log an operation's outcome, and remove the coordinator's report from its response."""
-        if op.response is None or op.kind not in (m.Put, m.Get):
+        if op.kind not in (m.Put, m.Get):
+            return
+        if op.response is None:
+            self._answered = []
             return
         if isinstance(op.response, m.Conflict):
             self._notes.append((op.ended_ms, op.coordinator, "reports a conflict, stores nothing"))
+            self._answered = [op.coordinator]
             return
         names = op.response.acked
         account = names.pop() if names and type(names[-1]) is list else None
@@ -99,7 +121,9 @@ class _TraceBuilder:
                 hint = "" if name in owners else " for a hint"
                 self._notes.append((at_ms, me, f"asks {name}{hint}"))
 
-    def trace(self) -> Trace:
+    def trace(self) -> Trace | None:
+        if not self._ops:
+            return None
         first, last = self._ops[0], self._ops[-1]
         notes = sorted(self._notes, key=lambda note: note[0])
         return Trace(

@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext, ValueCoder, checked_merge
+from dynamo.client.calls.trace import explained
 from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.errors import KeyInvalid, KeyTooLong, WrongType
 from dynamo.client.merge import Merge
@@ -53,6 +55,8 @@ class View[T]:
           name, or `conflict` for a put that found an unseen version).
         * `latency`: by kind, at 1 ms resolution: `count`, `sum`, `p50`, `p99`, `max`, and
           `buckets`, each of which is `[upper bound, cumulative count]`.
+        * `by_bucket`: the `requests` and `latency` of each bucket. Those beyond the first 100, and
+          scans of all buckets, are counted under "".
         * `maybe_applied`: failed writes that may have been applied.
         * `degraded`: calls that succeeded without a quorum.
         * `conflicts`, `merges`: conflicts that were raised, and that were merged.
@@ -68,6 +72,13 @@ class View[T]:
         """
         metrics: dict[str, Any] = self._driver.metrics.snapshot(self._driver.engine)
         return metrics
+
+    def _run(self, flow: Flow[Any], explain: bool = False) -> Any:
+        """Run the flow of a single-key call. The result is awaitable for an asyncio client."""
+        return self._driver.run(explained(flow) if explain or self._calls.options.explain else flow)
+
+    def _explaining(self, explain: bool) -> Any:
+        return self._with_options({"explain": explain}) if explain else self
 
     def _with_options(self, options: Mapping[str, Any]) -> Any:
         return self._derived(options=for_view(self._calls.options, options))

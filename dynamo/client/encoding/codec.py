@@ -25,7 +25,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from dynamo.client.encoding import undeclared, values
+from dynamo.client.encoding import json_text, undeclared, values
 from dynamo.client.encoding.comparison import Path, difference, shown_path
 from dynamo.client.encoding.typed import Typed
 from dynamo.client.errors import CodecError, ConfigurationError
@@ -87,6 +87,7 @@ _to_msgpack = msgspec.msgpack.Encoder(enc_hook=_json_fallback).encode
 
 def _json_encode(value: Any) -> bytes:
     data = _to_json(value)
+    json_text.check_depth(data)
     if b"null" in data:  # msgspec writes that for the infinities and NaN too
         with suppress(OverflowError, TypeError):  # MessagePack lacks large integers, for example
             if not _NON_FINITE.search(_to_msgpack(value)):

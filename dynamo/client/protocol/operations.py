@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from dynamo.client.errors import DynamoError
 from dynamo.client.protocol.discovery import RingDiscovery
-from dynamo.client.protocol.metrics import RESPONSE_BITS, ClientMetrics
+from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.queues import Queues
 from dynamo.client.protocol.recent_writes import RecentWrites
 from dynamo.client.protocol.wheel import TimerQueue
 from dynamo.core.base import messages as m
-from dynamo.core.base.messages import NUMBERS, Message
+from dynamo.core.base.messages import Message
 from dynamo.core.base.omitted_payloads import restore_repeats
 
 
@@ -38,8 +38,7 @@ class OperationTable:
         self._discovery = discovery
         self._timers = timers
         self._written = written
-        self._metrics = metrics
-        self._latencies = metrics.latencies
+        self.metrics = metrics
         self._admitted: list[Op] = []  # released from their key's queue, and being sent
         self.queues = Queues()
         self.stats = metrics.events
@@ -92,9 +91,9 @@ class OperationTable:
         if response is not None:
             if op.may_degrade:
                 self.stats["degraded"] += getattr(response, "degraded", 0)
-            self._latencies[now_ms - op.started_ms << RESPONSE_BITS | NUMBERS[type(response)]] += 1
+            self.metrics.succeeded(op)
         elif error is not None:
-            self._metrics.failed(op, error)
+            self.metrics.failed(op, error)
 
     def succeed(self, now_ms: int, op: Op, response: Message) -> None:
         """Like `end`, for an undegraded operation with no open attempt or place in a queue."""
@@ -107,7 +106,7 @@ class OperationTable:
         self.completed.append(op)
         self.in_flight -= 1
         self.queued_bytes -= op.size
-        self._latencies[now_ms - op.started_ms << RESPONSE_BITS | NUMBERS[type(response)]] += 1
+        self.metrics.succeeded(op)
 
     def _leave_queue(self, now_ms: int, op: Op) -> None:
         """Finish the puts that an operation has overwritten, and send the next one of its key."""
@@ -137,7 +136,3 @@ class OperationTable:
         for op in ops:
             if not op.done:  # ending one operation can end the next in its key's queue
                 self.end(now_ms, op, error=error(op))
-
-    def compact_metrics(self) -> None:
-        """Limit the number of distinct latencies that are counted."""
-        self._latencies = self._metrics.compact()

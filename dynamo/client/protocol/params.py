@@ -101,6 +101,7 @@ class ScanParams(Params, frozen=True):
     share: int = 0
     shares: int = 0
     more: list[tuple[int, int, int]] = []
+    key_prefix: bytes = b""
 
 
 class RangeParams(Params, frozen=True):

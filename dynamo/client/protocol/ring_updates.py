@@ -51,7 +51,7 @@ class RingUpdates:
     def learn(self, now_ms: int, node: NodeState, message: Message, tag: bytes) -> None:
         """Process a RING response. The first one releases the parked operations."""
         operations, discovery = self._operations, self._discovery
-        operations.compact_metrics()  # here, because such a response comes about once a second
+        operations.metrics.compact()  # here, because such a response comes about once a second
         if isinstance(message, m.RingIs) and discovery.is_other_ring(now_ms, message):
             node.outside(now_ms)
             self._router.route_all(now_ms, list(node.blocked_ops))

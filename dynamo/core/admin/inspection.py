@@ -24,7 +24,7 @@ another node only if they name it (see `relay`). STATUS.what is one of:
 - "groups", "groups named": oversized groups, without or with their names.
 - "aside PLACE": a page of the keys held for operator review (see `quarantined_keys`).
 - "metrics": all metrics (see `server/monitoring/metrics`).
-- "usage", "top", "hot": bucket sizes and top keys (see `usage` and `server/monitoring/hot_keys`).
+- "usage", "names", "top", "hot": buckets and top keys (see `usage`, `server/monitoring/hot_keys`).
 - "compaction": the state of compaction. "compact" also starts one (see `server/disk/reclaim`).
 - "exchange": not a query; starts anti-entropy with all peers and returns {}.
 

@@ -1,15 +1,17 @@
 """Summarizes this node's live keys, one bounded page per query and without side effects.
 
     usage CURSOR,CURSOR          key counts and sizes by bucket; needs the metrics role
+    names KNOWN,KNOWN CURSOR,... the buckets with a live key, other than the known ones; likewise
     top MATCH CURSOR,CURSOR      the largest keys and those with most siblings; needs read access
 
-Both arguments are hexadecimal. MATCH is a full-key prefix. A cursor is the storage key at which to
+The arguments are hexadecimal. For MATCH, see `parse_match`. A cursor is the storage key at which to
 continue within its partition, so another replica can take over a partition at any point.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from heapq import nlargest
 from itertools import islice
 from typing import NamedTuple
@@ -22,7 +24,7 @@ from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.coordinator.visibility import Visibility
-from dynamo.core.rows.bucket_summary import candidate_ranges, candidate_rows
+from dynamo.core.rows.bucket_summary import BucketSummary, KeyRange, candidate_ranges, rows_in
 from dynamo.core.rows.conflict_counts import conflict_end_s
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
@@ -31,6 +33,9 @@ from dynamo.core.values.records import CHECKSUM_BYTES, intact
 PAGE_ROWS = 1_000
 PAGE_BYTES = 4 << 20
 TOP_MAX = 100
+SOUGHT_BUCKETS_MAX = 256  # a partition with more new buckets is read in order
+
+Select = Callable[[BucketSummary | None, bytes], Iterator[KeyRange]]  # from a storage key on
 
 
 class LiveKey(NamedTuple):
@@ -38,6 +43,11 @@ class LiveKey(NamedTuple):
     size: int
     siblings: int
     is_conflict: bool
+
+
+def parse_match(text: str) -> bytes:
+    """Decode a full-key prefix, or "*" and a key prefix in all buckets, which 0.10.0 rejects."""
+    return groups.in_all_buckets(bytes.fromhex(text[1:])) if "*" in text else bytes.fromhex(text)
 
 
 def matches(full: bytes, match: bytes) -> bool:
@@ -50,7 +60,7 @@ def matches(full: bytes, match: bytes) -> bool:
 
 
 class Usage:
-    """Serves the "usage" and "top" queries. Both raise ValueError for a malformed argument."""
+    """Serves the "usage", "names" and "top" queries. A malformed argument raises ValueError."""
 
     def __init__(
         self,
@@ -75,10 +85,29 @@ class Usage:
             total["bytes"] += key.size
         return page
 
+    def names(self, argument: str) -> reports.UsagePage:
+        """Like `buckets`, but skip the rows of known buckets. The totals are not counted."""
+        listed, _, cursors = argument.partition(" ")
+        known = {groups.full_key(bytes.fromhex(name), b"") for name in listed.split(",")}
+        known |= {b"\0" + bucket for bucket in known}
+
+        def select(summary: BucketSummary | None, start: bytes) -> Iterator[KeyRange]:
+            if summary is not None and summary.is_complete:
+                new = summary.bucket_rows.keys() - known - {b""}
+                if len(new) <= SOUGHT_BUCKETS_MAX:
+                    return summary.prefix_ranges([(bucket, bucket) for bucket in new], start)
+            return candidate_ranges(None, start, b"")
+
+        page: reports.UsagePage = {"cursors": {}, "unsynced": [], "buckets": {}}
+        for key in self._walk(cursors, b"", page, select):
+            known.add(groups.bucket_prefix(key.full))
+            page["buckets"][ring.split_key(key.full)[0].hex()] = {"keys": 0, "bytes": 0}
+        return page
+
     def top(self, argument: str) -> reports.TopPage:
         match, _, cursors = argument.partition(" ")
         page: reports.TopPage = {"cursors": {}, "unsynced": [], "keys": []}
-        keys = list(self._walk(cursors, bytes.fromhex(match), page))
+        keys = list(self._walk(cursors, parse_match(match), page))
         chosen = nlargest(TOP_MAX, keys, key=lambda key: key.size)
         with_siblings = [key for key in keys if key.siblings > 1]
         for candidates in with_siblings, [key for key in with_siblings if key.is_conflict]:
@@ -89,8 +118,11 @@ class Usage:
         ]
         return page
 
-    def _walk(self, cursors: str, match: bytes, page: reports.PartitionPage) -> Iterator[LiveKey]:
+    def _walk(
+        self, cursors: str, match: bytes, page: reports.PartitionPage, select: Select | None = None
+    ) -> Iterator[LiveKey]:
         """Yield one page of live keys, and record the progress in `page`."""
+        select = select or partial(candidate_ranges, match=match)
         table = self._cluster.table
         rows = size = 0
         for cursor in cursors.split(",", reports.USAGE_CURSORS_MAX)[: reports.USAGE_CURSORS_MAX]:
@@ -103,7 +135,7 @@ class Usage:
                 page["unsynced"].append(partition)
                 continue
             summary = self._replica.trees.buckets(partition)
-            ranges = list(islice(candidate_ranges(summary, start, match), PAGE_ROWS))
+            ranges = list(islice(select(summary, start), PAGE_ROWS + 1))
             loaded = self._read_ahead.rows("usage", OBJECTS, ranges, PAGE_ROWS)
             if not loaded:
                 if page["cursors"] or page["unsynced"]:
@@ -112,7 +144,7 @@ class Usage:
             # A seek counts as a row, and the cursor must get beyond the first row.
             rows_max = min(PAGE_ROWS, rows + max(2, loaded))
             limit = max(2, loaded) + 1
-            for storage_key, record in candidate_rows(self._store, summary, start, match, limit):
+            for storage_key, record in rows_in(self._store, ranges, start, limit):
                 if rows >= rows_max or size >= PAGE_BYTES:
                     page["cursors"][str(partition)] = storage_key.hex()
                     return

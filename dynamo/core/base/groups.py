@@ -18,6 +18,7 @@ from dynamo.core.base import sort_keys
 BUCKET_BYTES_MAX: Final = 128
 GROUP_BYTES_MAX: Final = 255
 GROUP_ROWS_SUPPORTED: Final = 10_000  # not enforced; `dynamo doctor` reports larger groups
+ANY_BUCKET: Final = b"\xff"  # in a match, in place of a bucket: no name is that long
 
 
 class Parts(NamedTuple):
@@ -90,13 +91,30 @@ def as_plain(full: bytes) -> bytes:
 
 
 def matches(full: bytes, match: bytes) -> bool:
-    """Return whether a scan for the full-key prefix `match` includes this key."""
+    """Return whether a scan for `match`, which is a full-key prefix, includes this key.
+
+    ANY_BUCKET followed by a key prefix matches in every bucket.
+    """
+    if match[:1] == ANY_BUCKET:
+        return split(as_plain(full)).key.startswith(match[1:])
     return full.startswith(match) or (is_grouped(full) and as_plain(full).startswith(match))
+
+
+def in_all_buckets(key_prefix: bytes) -> bytes:
+    """Return the match for a key prefix in every bucket."""
+    return key_prefix and ANY_BUCKET + key_prefix
+
+
+def covers_all_buckets(match: bytes) -> bool:
+    """Return whether a match names no bucket."""
+    return match[:1] in (b"", ANY_BUCKET)
 
 
 def prefixes_of_matches(match: bytes) -> tuple[bytes, ...]:
     """Return prefixes, one of which begins every full key that `matches`."""
-    return (match,) if not match or is_grouped(match) else (match, b"\0" + bucket_prefix(match))
+    if covers_all_buckets(match):
+        return (b"",)
+    return (match,) if is_grouped(match) else (match, b"\0" + bucket_prefix(match))
 
 
 def label(full: bytes) -> str:

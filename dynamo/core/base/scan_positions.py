@@ -28,7 +28,7 @@ def gap_end(storage_key: bytes, match: bytes) -> bytes:
 
 def _gap(storage_key: bytes, match: bytes) -> tuple[bytes, bytes]:
     leaf, full = storage_key[:POSITION_BYTES], storage_key[POSITION_BYTES:]
-    if not full or groups.matches(full, match):
+    if not full or groups.covers_all_buckets(match) or groups.matches(full, match):
         return storage_key, storage_key
     prefixes = _matching_prefixes(match)
     at = bisect_right(prefixes, full)

@@ -94,10 +94,15 @@ class Rights:
 
     def denial(self, role: str) -> str:
         """Return the error message for a request that needs this role."""
-        return (
-            f"the access key of {self.name} does not permit this request: it needs the role "
-            f"{role!r}"
-        )
+        text = f"the access key of {self.name} does not permit this request"
+        scopes = {
+            f"the bucket {bucket!r}" + (f" with the prefix {prefix!r}" if prefix else "")
+            for granted, bucket, prefix in self.key.allow
+            if bucket and granted in _includers(role)
+        }
+        if scopes:
+            return f"{text}: it has the role {role!r} only for {', '.join(sorted(scopes))}"
+        return f"{text}: it needs the role {role!r}"
 
     @property
     def is_client(self) -> bool:
@@ -203,7 +208,7 @@ def key_report(name: str, key: AccessKeyRecord) -> reports.AccessKey:
 
 
 def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
-    """Apply "new", "rotate", "replace new", "revoke" or "revoke old" to a named access key."""
+    """Apply "new", "allow", "rotate", "replace new", "revoke" or "revoke old" to an access key."""
     name, action, public = body.get("name"), body.get("do"), body.get("public", "")
     if type(name) is not str or not NAME.fullmatch(name):
         raise Refusal(
@@ -226,6 +231,9 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
         _check_name(cluster, name, allow)
     elif held is None or not held.publics:
         raise Refusal(f"{name} has no access key", "dynamo keys list", code="not_found")
+    elif action == "allow":
+        publics, allow = held.publics, _grants(body.get("allow"))
+        _check_new_grants(cluster, name, held, allow)
     elif action == "rotate":
         publics, allow = (_unused(cluster, public), held.publics[0]), held.allow
     elif action == "replace new":
@@ -254,6 +262,16 @@ def _check_new(cluster: ClusterState, name: str, held: AccessKeyRecord | None) -
             "revoked key",
             "dynamo keys list",
         )
+
+
+def _check_new_grants(
+    cluster: ClusterState, name: str, held: AccessKeyRecord, allow: tuple[Grant, ...]
+) -> None:
+    """Keep a node's key a node's, a client's key a client's, and the last admin (A3)."""
+    if any(role == NODE for role, _, _ in (*held.allow, *allow)):
+        raise Refusal(f"the role {NODE!r} cannot be given or taken away", code="unsafe")
+    if all(role != ADMIN for role, _, _ in allow):
+        _check_last_admin(cluster, name)
 
 
 def _check_name(cluster: ClusterState, name: str, allow: tuple[Grant, ...]) -> None:

@@ -61,13 +61,14 @@ class RowSearch:
         """Plan a search from the storage key `start` on. It reads no rows."""
         if summary is None or not summary.is_complete or match[:1] == b"\0":
             return Plan(None, None)  # a group is a single range already
-        rows, searched = summary.search(match) if match else (summary.total_rows, 0)
+        is_all = groups.covers_all_buckets(match)
+        rows, searched = (summary.total_rows, 0) if is_all else summary.search(match)
         if rows == 0:
-            return Plan([], 0, searched) if searched else NO_ROWS
+            return NO_ROWS
         if rows is None or rows >= (total_rows := summary.total_rows):
-            return Plan(None, rows, searched)
+            return Plan(None, rows)
         if rows > FEW_ROWS and rows * SEEK_ROWS >= total_rows and self._skip_budget >= 0:
-            return Plan(None, rows, searched)
+            return Plan(None, rows)
         return Plan(list(islice(summary.ranges(match, start), limit)), rows, 2 * searched)
 
     def find(self, space: int, span: KeyRange, match: bytes, limit: int, plan: Plan) -> Selection:
@@ -77,7 +78,8 @@ class RowSearch:
             saved = selection.cost * SEEK_BYTES
         else:
             selection = self._select(space, *span, match, limit)
-            saved = selection.saved if match and plan.rows is not None else 0
+            had_choice = plan.rows is not None and not groups.covers_all_buckets(match)
+            saved = selection.saved if had_choice else 0
         self._skip_budget = min(self._skip_budget + saved, PAGE_BYTES)
         return selection
 

@@ -40,7 +40,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.hints.hint_index import HintIndex
 from dynamo.core.hints.hint_removals import HintRemovals
-from dynamo.core.rows.bucket_summary import BucketSummary, tag_of
+from dynamo.core.rows.bucket_summary import BucketSummary, bucket_of
 from dynamo.core.rows.quarantine import EntryTest, quarantine_row, split_outdated
 from dynamo.core.rows.replica import HINT_PARTITION, Replica, StoredPut
 from dynamo.core.values import dvv
@@ -307,7 +307,7 @@ class Hints:
         if partition not in self._buckets:
             self._buckets[partition] = BucketSummary()
         for hint_target in row.hint_targets:
-            self._buckets[partition].add(tag_of(storage_key), leaf_of(storage_key))
+            self._buckets[partition].add(bucket_of(storage_key), leaf_of(storage_key))
             if hint_target not in self.pending:
                 self.pending[hint_target] = HintIndex(row.since_ms)
             index = self.pending[hint_target]
@@ -539,7 +539,7 @@ class Hints:
                 partition = partition_of_storage_key(storage_key)
                 index.add(partition, 1, size)
                 summary = buckets.setdefault(partition, BucketSummary())
-                summary.add(tag_of(storage_key), leaf_of(storage_key))
+                summary.add(bucket_of(storage_key), leaf_of(storage_key))
         assert stored.keys() == self.pending.keys(), "H4"
         for hint_target, index in stored.items():
             assert index.partitions == self.pending[hint_target].partitions, "H4"

@@ -9,14 +9,16 @@ scan seeks to these ranges and reads no other rows.
     shard    the entries that share their first 6 bits; unsorted, which keeps puts cheap
     table    a row count per leaf, which replaces the entries of a tag once it is smaller
 
+It also counts the rows by bucket, and so knows the names of the partition's buckets.
+
 A summary may name too many leaves, because tags collide, or because a count has reached COUNT_MAX
 and is no longer decremented. That costs a seek which finds nothing.
 
 Invariant
-  M4  A complete summary names the leaf of every row. Scans use no other summary.
+  M4  A complete summary names the leaf and the bucket of every row. Scans use no other summary.
 
-Cost: 4 bytes per row, and at most 4 kB per tag. A summary above BYTES_MAX is abandoned until its
-tree is next rebuilt.
+Cost: 4 bytes per row, at most 4 kB per tag, and about 100 bytes per bucket. A summary above
+BYTES_MAX is abandoned until its tree is next rebuilt.
 """
 
 from __future__ import annotations
@@ -24,11 +26,10 @@ from __future__ import annotations
 import heapq
 import re
 import struct
-import sys
 from array import array
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import chain, compress, repeat
 
@@ -55,27 +56,27 @@ TABLE_ROWS = LEAVES // ENTRY_BYTES  # a tag with this many rows gets a table
 COUNT_MAX = 255
 BYTES_MAX = 512 << 10
 COMPACT_EVERY = 256  # entries of a shard
-RULED_OUT_PER_ENTRY = 32  # `_may_have` passes this many entries for the cost of searching one
+BUCKET_BYTES = 100
 
 KeyRange = tuple[bytes, bytes]
 
 _hash = mmh3.mmh3_32_uintdigest
-_SECOND_BYTE = 2 if sys.byteorder == "little" else 1  # its index in an entry
 _NONZERO = re.compile(rb"[^\0]")
-_decode = msgspec.msgpack.Decoder(tuple[bool, bytes, list[tuple[int, int, bytearray]]]).decode
+_decode = msgspec.msgpack.Decoder(
+    tuple[bool, bytes, list[tuple[int, int, bytearray]], dict[bytes, int]]
+).decode
 
 
-def _tag(full: bytes) -> int:
-    """The tag of a full key, or of a full-key prefix."""
+def bucket_of(storage_key: bytes) -> bytes:
+    """The `groups.bucket_prefix` of a row, or b"" if its key is invalid."""
     try:
-        return _hash(groups.bucket_prefix(full)) & TAG_MASK
+        return groups.bucket_prefix(full_key_of(storage_key))
     except IndexError:
-        return 0
+        return b""
 
 
-def tag_of(storage_key: bytes) -> int:
-    """The tag of a row."""
-    return _tag(full_key_of(storage_key))
+def _tag(bucket: bytes) -> int:
+    return _hash(bucket) & TAG_MASK
 
 
 def _position(shard: array[int], entry: int) -> int:
@@ -87,25 +88,20 @@ def _position(shard: array[int], entry: int) -> int:
     return at // ENTRY_BYTES
 
 
-def _may_have(shard: array[int], tag: int) -> bool:
-    """Whether an entry has the second byte of a tag. This is far faster than a search."""
-    return tag >> 16 & 255 in shard.tobytes()[_SECOND_BYTE::ENTRY_BYTES]
-
-
 def bucket_prefixes(match: bytes) -> tuple[bytes, ...]:
     """The full-key prefixes of the groups and plain keys of the bucket that `match` names."""
     plain = match[1:] if groups.is_grouped(match) else match
-    if not plain or not 0 < plain[0] < len(plain):
+    if groups.covers_all_buckets(plain) or not 0 < plain[0] < len(plain):
         return ()
     head = groups.bucket_prefix(plain)
     return b"\0" + head, head
 
 
 @lru_cache(maxsize=4)  # a page needs them for each partition
-def _tagged(match: bytes) -> tuple[tuple[int, bytes], ...]:
-    """The `groups.prefixes_of_matches` with their tags, or () if `match` names no bucket."""
+def _prefixes(match: bytes) -> tuple[tuple[bytes, bytes], ...]:
+    """The `groups.prefixes_of_matches` after their buckets, or () if `match` names no bucket."""
     prefixes = groups.prefixes_of_matches(match) if bucket_prefixes(match) else ()
-    return tuple([(_tag(prefix), prefix) for prefix in prefixes])
+    return tuple([(groups.bucket_prefix(prefix), prefix) for prefix in prefixes])
 
 
 class _LeafCounts:
@@ -119,19 +115,23 @@ class _LeafCounts:
 class BucketSummary:
     """The leaves of each bucket in one partition."""
 
-    __slots__ = ("_shards", "_tables", "is_complete", "is_wrong")
+    __slots__ = ("_shards", "_tables", "bucket_rows", "is_complete", "is_wrong")
 
     def __init__(self) -> None:
         self._shards: dict[int, array[int]] = {}
         self._tables: dict[int, _LeafCounts] = {}
+        self.bucket_rows: dict[bytes, int] = {}  # by `bucket_of`
         self.is_complete = True
         self.is_wrong = False  # a row was removed that had never been added
 
     # --- updates
 
-    def add(self, tag: int, leaf: int) -> None:
-        """Record a new row, given its `tag_of` and its `leaf_of`."""
-        if tag in self._tables:
+    def add(self, bucket: bytes, leaf: int) -> None:
+        """Record a new row, given its `bucket_of` and its `leaf_of`."""
+        if not self.is_complete:
+            return
+        self.bucket_rows[bucket] = self.bucket_rows.get(bucket, 0) + 1
+        if (tag := _hash(bucket) & TAG_MASK) in self._tables:
             table = self._tables[tag]
             table.rows += 1
             if (count := table.counts[leaf]) < COUNT_MAX:
@@ -140,12 +140,22 @@ class BucketSummary:
             shard.append(tag + leaf)
             if not len(shard) % COMPACT_EVERY:
                 self._compact(tag)
-        elif self.is_complete:
+        else:
             self._shards[tag >> SHARD_SHIFT] = array("I", [tag + leaf])
 
     def remove(self, storage_key: bytes) -> None:
         """Record the removal of a row."""
-        tag, leaf = tag_of(storage_key), leaf_of(storage_key)
+        bucket = bucket_of(storage_key)
+        rows = self.bucket_rows.get(bucket, 0)
+        if rows and self._remove_entry(_tag(bucket), leaf_of(storage_key)):
+            self.bucket_rows[bucket] = rows - 1
+            if rows == 1:
+                del self.bucket_rows[bucket]
+        elif self.is_complete:
+            self.is_wrong = True
+            self._abandon()
+
+    def _remove_entry(self, tag: int, leaf: int) -> bool:
         table, shard = self._tables.get(tag), self._shards.get(tag >> SHARD_SHIFT)
         if table is not None and table.counts[leaf]:
             table.rows -= 1
@@ -155,9 +165,9 @@ class BucketSummary:
                 table.counts[leaf] -= 1
         elif shard and (at := _position(shard, tag + leaf)) >= 0:
             del shard[at]
-        elif self.is_complete:
-            self.is_wrong = True
-            self._abandon()
+        else:
+            return False
+        return True
 
     def _compact(self, tag: int) -> None:
         """Give a tag a table if that saves memory, and enforce BYTES_MAX."""
@@ -169,37 +179,34 @@ class BucketSummary:
             self._tables[tag] = _LeafCounts(len(leaves), counts)
             others = [entry for entry in shard if entry & TAG_MASK != tag]
             self._shards[tag >> SHARD_SHIFT] = array("I", others)
-        if ENTRY_BYTES * self._entry_count() + LEAVES * len(self._tables) > BYTES_MAX:
+        size = ENTRY_BYTES * self._entry_count() + LEAVES * len(self._tables)
+        if size + BUCKET_BYTES * len(self.bucket_rows) > BYTES_MAX:
             self._abandon()
 
     def _abandon(self) -> None:
-        self._shards, self._tables, self.is_complete = {}, {}, False
+        self._shards, self._tables, self.bucket_rows, self.is_complete = {}, {}, {}, False
 
     # --- queries
 
     @property
     def total_rows(self) -> int:
         """The rows of all buckets, if the summary is complete."""
-        return self._entry_count() + sum([table.rows for table in self._tables.values()])
+        return sum(self.bucket_rows.values())
 
     def rows(self, match: bytes) -> int | None:
-        """An upper bound on the rows of the bucket that `match` names, or None if it is unknown."""
+        """The rows of the bucket that `match` names, or None if that is unknown."""
         return self.search(match)[0]
 
     def search(self, match: bytes) -> tuple[int | None, int]:
-        """Return `rows(match)`, and what it has cost in entries searched."""
-        if not self.is_complete or not (tagged := _tagged(match)):
+        """Return `rows(match)`, and the number of entries that `ranges` would search."""
+        if not self.is_complete or not (prefixes := _prefixes(match)):
             return None, 0
         rows = searched = 0
-        for tag, _ in tagged:
-            if tag in self._tables:
-                rows += self._tables[tag].rows
-            elif shard := self._shards.get(tag >> SHARD_SHIFT):
-                if _may_have(shard, tag):
-                    rows += len(self._entry_leaves(tag))
-                    searched += len(shard)
-                else:
-                    searched += len(shard) // RULED_OUT_PER_ENTRY
+        for bucket, _ in prefixes:
+            if bucket in self.bucket_rows:
+                rows += self.bucket_rows[bucket]
+                if (tag := _tag(bucket)) not in self._tables:
+                    searched += len(self._shards[tag >> SHARD_SHIFT])
         return rows, searched
 
     def ranges(self, match: bytes, start: bytes) -> Iterator[KeyRange]:
@@ -207,11 +214,17 @@ class BucketSummary:
 
         `rows(match)` must be known, and the summary must not change during the iteration.
         """
+        return self.prefix_ranges(_prefixes(match), start)
+
+    def prefix_ranges(
+        self, prefixes: Iterable[tuple[bytes, bytes]], start: bytes
+    ) -> Iterator[KeyRange]:
+        """Like `ranges`, for pairs of a `bucket_of` and a full-key prefix in it."""
         partition, first = partition_prefix_of(start), leaf_of(start.ljust(POSITION_BYTES, b"\0"))
         spots = [
-            zip(self._leaves(tag, min(first, LEAVES)), repeat(prefix))
-            for tag, prefix in _tagged(match)
-            if tag in self._tables or tag >> SHARD_SHIFT in self._shards
+            zip(self._leaves(_tag(bucket), min(first, LEAVES)), repeat(prefix))
+            for bucket, prefix in prefixes
+            if bucket in self.bucket_rows
         ]
         for leaf, prefix in spots[0] if len(spots) == 1 else heapq.merge(*spots):
             low = partition + leaf.to_bytes(2, "big") + prefix
@@ -237,7 +250,8 @@ class BucketSummary:
         """Whether M4 holds, given a summary that was just built from the rows."""
         if not self.is_complete:
             return not self.is_wrong
-        return self._distinct_entries() >= rebuilt._distinct_entries()
+        has_buckets = self.bucket_rows.keys() >= rebuilt.bucket_rows.keys()
+        return has_buckets and self._distinct_entries() >= rebuilt._distinct_entries()
 
     def _distinct_entries(self) -> set[int]:
         entries = set(chain(*self._shards.values()))
@@ -251,12 +265,12 @@ class BucketSummary:
         shards = [shard for _, shard in sorted(self._shards.items())]
         entries = struct.pack(f"<{self._entry_count()}I", *chain(*shards))
         tables = [(tag, table.rows, table.counts) for tag, table in self._tables.items()]
-        return msgspec.msgpack.encode((self.is_complete, entries, tables))
+        return msgspec.msgpack.encode((self.is_complete, entries, tables, self.bucket_rows))
 
     @classmethod
     def unpack(cls, packed: bytes) -> BucketSummary:
         summary = cls()
-        summary.is_complete, raw, tables = _decode(packed)
+        summary.is_complete, raw, tables, summary.bucket_rows = _decode(packed)
         entries, start = struct.unpack(f"<{len(raw) // ENTRY_BYTES}I", raw), 0
         while start < len(entries):
             number = entries[start] >> SHARD_SHIFT
@@ -284,12 +298,19 @@ def candidate_rows(
     match: bytes,
     limit: int | None = None,
 ) -> Iterator[Row]:
-    """Yield the object rows of the `candidate_ranges`, up to `limit` from each.
+    """Yield the `rows_in` the `candidate_ranges`."""
+    return rows_in(store, candidate_ranges(summary, start, match), start, limit)
+
+
+def rows_in(
+    store: Store, ranges: Iterable[KeyRange], start: bytes, limit: int | None
+) -> Iterator[Row]:
+    """Yield the object rows of ranges in the partition of `start`, up to `limit` from each.
 
     Each seek also yields its position with an empty record, so that callers can count it as work.
     """
     end = partition_range(partition_of_storage_key(start))[1]
-    for low, high in candidate_ranges(summary, start, match):
+    for low, high in ranges:
         if (low, high) != (start, end):
             yield low, b""
         yield from store.scan(OBJECTS, low, high, limit)

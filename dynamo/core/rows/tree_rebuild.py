@@ -17,7 +17,8 @@ used until the new one is complete. A mismatch means corruption or a bug. It is 
 `trees_wrong`, and the new tree is used.
 
 Bucket summaries and conflict counts are saved after BOOT_KEY. Each names the root of its tree. A
-tree that is loaded without them is used, and rebuilt to gain them.
+tree that is loaded without them is used, and rebuilt to gain them. A summary has the root's bits
+inverted, so that this release and 0.10.0, whose summaries lack bucket names, ignore each other's.
 """
 
 from __future__ import annotations
@@ -58,6 +59,7 @@ CONFLICTS_PREFIX = BOOT_KEY + b"\xff\xff\xff"  # sorts after all bucket summarie
 BOOT_BYTES = 8
 PARTIAL = b"partial"  # follows the boot if some trees are missing
 ROOT_BYTES = 8
+INVERTED = (1 << 8 * ROOT_BYTES) - 1
 
 
 def take_rows(scan: Iterable[Row], bytes_max: int) -> tuple[list[Row], int]:
@@ -115,21 +117,23 @@ class TreeRebuilder:
 
     def _load_summaries(self) -> None:
         """Load the bucket summaries and conflict counts of the loaded trees."""
-        for tree, body in self._saved_parts(BOOT_KEY, CONFLICTS_PREFIX):
+        for tree, body in self._saved_parts(BOOT_KEY, CONFLICTS_PREFIX, INVERTED):
             tree.buckets = BucketSummary.unpack(body)
         for tree, body in self._saved_parts(CONFLICTS_PREFIX, None):
             tree.conflicts = ConflictCounts(body)
 
-    def _saved_parts(self, prefix: bytes, end: bytes | None) -> Iterator[tuple[MerkleTree, bytes]]:
+    def _saved_parts(
+        self, prefix: bytes, end: bytes | None, mask: int = 0
+    ) -> Iterator[tuple[MerkleTree, bytes]]:
         """Yield each loaded tree with what was saved for it under a prefix, if that is usable."""
         for name, record in self._store.scan(TREES, prefix + b"\0", end):
             tree = self._trees.tree(int.from_bytes(name[len(prefix) :], "big"))
-            root, body = tree.root.to_bytes(ROOT_BYTES, "big"), record[CHECKSUM_BYTES:]
+            root, body = (tree.root ^ mask).to_bytes(ROOT_BYTES, "big"), record[CHECKSUM_BYTES:]
             if tree.rows and intact(name, record) and body.startswith(root):
                 yield tree, body[ROOT_BYTES:]
 
-    def _save_part(self, name: bytes, tree: MerkleTree, packed: bytes) -> None:
-        body = tree.root.to_bytes(ROOT_BYTES, "big") + packed
+    def _save_part(self, name: bytes, root: int, packed: bytes) -> None:
+        body = root.to_bytes(ROOT_BYTES, "big") + packed
         self._store.put(TREES, name, encode_record(name, body))
 
     def save(self) -> None:
@@ -139,9 +143,9 @@ class TreeRebuilder:
             self._store.put(TREES, name, encode_record(name, packed))
             tree = self._trees.tree(partition)
             if tree.buckets is not None and not tree.buckets.is_wrong:
-                self._save_part(BOOT_KEY + name, tree, tree.buckets.pack())
+                self._save_part(BOOT_KEY + name, tree.root ^ INVERTED, tree.buckets.pack())
             if tree.conflicts is not None:
-                self._save_part(CONFLICTS_PREFIX + name, tree, tree.conflicts.pack())
+                self._save_part(CONFLICTS_PREFIX + name, tree.root, tree.conflicts.pack())
         boot = self._replica.identity.boot.to_bytes(BOOT_BYTES, "big")
         self._store.put(TREES, BOOT_KEY, boot + PARTIAL if self._trees.unknown else boot)
 

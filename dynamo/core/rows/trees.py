@@ -42,11 +42,10 @@ from collections.abc import Iterable
 from dynamo.core.base import groups
 from dynamo.core.base.storage_keys import (
     POSITION_BYTES,
-    full_key_of,
     leaf_of,
     partition_of_storage_key,
 )
-from dynamo.core.rows.bucket_summary import BucketSummary, tag_of
+from dynamo.core.rows.bucket_summary import BucketSummary, bucket_of
 from dynamo.core.rows.conflict_counts import ConflictCounts
 from dynamo.core.values.records import tree_hash, tree_hashes
 
@@ -115,7 +114,7 @@ class MerkleTree:
             self._count_grouped(leaf, rows)
         if self.buckets is not None:
             if rows > 0:
-                self.buckets.add(tag_of(storage_key), leaf)
+                self.buckets.add(bucket_of(storage_key), leaf)
             else:
                 self.buckets.remove(storage_key)
 
@@ -290,7 +289,7 @@ class MerkleTrees:
 
     def write_many(self, changes: list[tuple[bytes, bytes, bytes]], checksums: list[bytes]) -> None:
         """Apply the `change` for each `replica.RowChange`, given the checksum of its new record."""
-        trees, rebuilding, bucket, tag = self._trees, self.rebuilding, b"", -1
+        trees, rebuilding, bucket = self._trees, self.rebuilding, b""
         for (storage_key, old, _), delta in zip(changes, tree_hashes(checksums), strict=True):
             partition = partition_of_storage_key(storage_key)
             tree = trees.get(partition)
@@ -298,13 +297,14 @@ class MerkleTrees:
                 self.change(storage_key, delta ^ tree_hash(old), 0 if old else 1)
             elif old:
                 tree.change_hashes(storage_key, delta ^ tree_hash(old))
-            elif tag >= 0 and storage_key.startswith(bucket, POSITION_BYTES) and tree.buckets:
+            elif bucket and storage_key.startswith(bucket, POSITION_BYTES) and tree.buckets:
                 tree.rows += 1  # another plain key of the last bucket
-                tree.buckets.add(tag, tree.change_hashes(storage_key, delta))
+                tree.buckets.add(bucket, tree.change_hashes(storage_key, delta))
             else:
                 tree.change(storage_key, delta, 1)
-                bucket = groups.bucket_prefix(full_key_of(storage_key))
-                tag = tag_of(storage_key) if 0 < bucket[0] < len(bucket) else -1
+                bucket = bucket_of(storage_key)
+                if not bucket or not 0 < bucket[0] < len(bucket):
+                    bucket = b""
 
     def change_conflict(self, storage_key: bytes, old: int, new: int) -> None:
         """Replace a row's `conflict_entry`, after its `change`."""

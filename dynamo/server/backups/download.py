@@ -9,6 +9,7 @@
     TAKE      writes a backup into the data directory, and responds with its id, and the size and
               checksum of each file. Given the id of the backup that is held, it only responds
     READ      responds with part of a file
+    VERIFY    starts to check its rows, for a caller that cannot. Repeat it until it has a result
     RELEASE   deletes the backup. So does a restart, `HOLD_MS` without a request, or a lack of
               space. `file` names a table that did not match its checksum
     SUCCEEDED records `offset` as the time of the last successful backup
@@ -36,7 +37,7 @@ from dynamo.core.base.turn import NEVER_MS, Turn
 from dynamo.server.backups import last_backup
 from dynamo.server.backups.checksums import TableChecksums, is_table
 from dynamo.server.backups.destination import is_same_mount
-from dynamo.server.backups.manifest import BackupError, read_manifest
+from dynamo.server.backups.manifest import BackupError, CannotCheck, read_manifest
 from dynamo.server.backups.space import describe_disk, workspace_of
 from dynamo.server.backups.writing import (
     BackupOrder,
@@ -45,6 +46,8 @@ from dynamo.server.backups.writing import (
     Snapshots,
     check_unused,
     checkpoint_copies_tables,
+    lower_thread_priority,
+    verify_draft,
 )
 from dynamo.server.config import Settings
 from dynamo.storage.disk_store import DiskStore
@@ -71,6 +74,7 @@ class BackupDownload:
         self._settings, self._runner, self._turn = settings, runner, turn
         self._run = ""  # the id of the run that was prepared last
         self._held: reports.HeldBackup | None = None
+        self._check: reports.BackupCheck | None = None  # of that backup, once it has started
         self._used_ms, self._read_ms = 0, -BUSY_MS
         self._checksums = TableChecksums()
         self._space_checked_ms = 0
@@ -191,6 +195,12 @@ class BackupDownload:
         if request.action == reports.READ:
             self._read_ms = now_ms
             return _read(held, request)
+        if request.action == reports.VERIFY:
+            self._read_ms = now_ms
+            if self._check is None:
+                self._check = {}
+                Thread(target=_verify, args=(held, self._check), daemon=True).start()
+            return {"check": self._check.copy()}
         if request.action == reports.RELEASE:
             self._release()
             if request.file:
@@ -199,8 +209,18 @@ class BackupDownload:
 
     def _release(self) -> None:
         if self._held is not None:
-            folder, self._held = Path(self._held["path"]).parent, None
+            folder, self._held, self._check = Path(self._held["path"]).parent, None, None
             Thread(target=shutil.rmtree, args=(folder, True), daemon=True).start()
+
+
+def _verify(held: reports.HeldBackup, result: reports.BackupCheck) -> None:
+    lower_thread_priority()
+    try:
+        result["state"] = verify_draft(Path(held["path"]))
+    except (CannotCheck, OSError) as error:
+        result["error"] = str(error)
+    except BackupError as error:
+        result["corrupt"] = str(error)
 
 
 def _occupies_needed_space(held: reports.HeldBackup) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import median_low
@@ -42,6 +43,17 @@ def read_manifest(backup: Path) -> reports.BackupNote:
             f"{backup} holds backups of {', '.join(inside)}: specify one of these subdirectories"
         )
     raise BackupError(f"{backup} is not a complete backup: it has no {MANIFEST}")
+
+
+def refuse_inside_backup(path: Path) -> None:
+    """Raise BackupError if writing `path` would change a node's backup."""
+    resolved = Path(os.path.realpath(path))
+    for folder in (resolved, *resolved.parents[:2]):
+        if os.path.isfile(folder / MANIFEST) and os.path.isdir(folder / DATA):
+            raise BackupError(
+                f"{path} is part of the backup {folder}, which must not be changed. To use a "
+                "backup, see `dynamo docs backup-and-repair`"
+            )
 
 
 class Restored(TypedDict):

@@ -52,6 +52,7 @@ from dynamo.server.backups.manifest import (
     PART,
     SECRET,
     BackupError,
+    CannotCheck,
     read_restored,
 )
 from dynamo.server.backups.space import (
@@ -373,8 +374,11 @@ def _describe(
     return note
 
 
-def verify_draft(draft: Path) -> None:
-    """Read a backup in a child process (see `backups/check`). Raises BackupError."""
+def verify_draft(draft: Path) -> str:
+    """Read a backup in a child process (see `backups/check`), and return its packed state.
+
+    Raises CannotCheck, or BackupError if it is corrupt.
+    """
     command = [sys.executable, "-P", "-m", "dynamo.backups.check", str(draft)]
     with TemporaryDirectory(dir=draft, prefix="check-", suffix=PART) as scratch:
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "TMPDIR": scratch}
@@ -385,7 +389,8 @@ def verify_draft(draft: Path) -> None:
         raise BackupError(f"the backup failed verification: {child.stdout.strip()}. {DAMAGED}")
     if child.returncode:
         why = child.stderr.strip().rpartition("\n")[2] or f"exit code {child.returncode}"
-        raise BackupError(f"the node could not check the backup: {why}")
+        raise CannotCheck(f"the node could not check the backup: {why}")
+    return child.stdout.strip().rpartition("\n")[2]
 
 
 def no_backup(order: BackupOrder) -> Finish:
@@ -420,7 +425,7 @@ class BackupRunner:
         finish = self._begin(order)
 
         def work() -> object:
-            _lower_thread_priority()
+            lower_thread_priority()
             manifest = finish()
             log.info("backup written", extra={"data": {"into": order.into}})
             return then(manifest)
@@ -451,7 +456,7 @@ class BackupRunner:
             self.responses.append((client, m.StatusIs(req, body)))
 
 
-def _lower_thread_priority() -> None:
+def lower_thread_priority() -> None:
     """Let requests go before the checksums of a first backup, which read the whole store.
 
     All nodes compute them at once, so clients cannot avoid the busy ones. Only Linux has a priority

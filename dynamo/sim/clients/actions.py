@@ -68,6 +68,7 @@ from dynamo.client.calls.call_context import ReadArgs, WriteArgs
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.errors import DynamoError
 from dynamo.client.merge import union
+from dynamo.core.base.groups import in_all_buckets, split
 from dynamo.core.base.large_messages import LARGE_BYTES
 from dynamo.core.cluster import ring
 from dynamo.sim.admin.inspector import inspector_of
@@ -395,7 +396,10 @@ def extend(client: SimClient) -> Lane:
 
 def scan_(client: SimClient) -> Lane:
     client.world.mark("scan begun")
-    prefix = b"" if client.rng.random() < 0.3 else full(client.rng.choice(("k", "c", "set")))
+    kind = client.rng.random()
+    prefix = b"" if kind < 0.3 else full(client.rng.choice(("k", "c", "set")))
+    if kind > 0.85:
+        prefix = in_all_buckets(split(prefix).key)
     yield from scan(client, prefix)
 
 

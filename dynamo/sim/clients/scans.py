@@ -70,6 +70,8 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
         return
     world.mark("scan completed")
     oracle.scanned(due, scanned, began_ms, world.now_ms, client.scope())
+    for key in [key for key in scanned if not groups.matches(key, prefix)]:
+        oracle.accuse("I6", key, f"a scan of {prefix!r} by {client.name} returned this key")
     order = [ring.storage_key(key, partitions) for key in scanned]
     if order != sorted(order):
         oracle.accuse("I6", prefix, f"a scan by {client.name} returned keys out of order")
@@ -86,6 +88,8 @@ def _check_pages(client: SimClient, prefix: bytes, ops: list[Op]) -> None:
 
 def _check_position(client: SimClient, prefix: bytes, position: bytes) -> None:
     full = full_key_of(position)
+    if groups.covers_all_buckets(prefix):
+        return  # its caller may read every key
     if not groups.matches(full, prefix) and full in set(client.oracle.keys()):
         client.oracle.accuse("X3", full, f"a scan of {prefix!r} by {client.name} reveals this key")
 

@@ -234,6 +234,10 @@ def test_revocation_wins_over_concurrent_rotation() -> None:
         ({"name": "shop", "do": "rotate", "public": "s" * 40}, "shop has no access key"),
         ({"name": "n1", "do": "steal"}, "unknown access key operation"),
         ({"name": "admin", "do": "revoke"}, "the last admin key"),
+        ({"name": "admin", "do": "allow", "allow": [["write", "", ""]]}, "the last admin key"),
+        ({"name": "admin", "do": "allow", "allow": [["node", "", ""]]}, "cannot be given"),
+        ({"name": "n1", "do": "allow", "allow": [["read", "", ""]]}, "cannot be given"),
+        ({"name": "shop", "do": "allow", "allow": [["read", "", ""]]}, "shop has no access key"),
         ({}, "the name of an access key"),
     ],
 )

@@ -15,7 +15,7 @@ from dynamo.core.base.storage_keys import leaf_of
 from dynamo.core.cluster import ring
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.rows import bucket_summary, tree_rebuild
-from dynamo.core.rows.bucket_summary import BucketSummary, tag_of
+from dynamo.core.rows.bucket_summary import BucketSummary, bucket_of
 from dynamo.core.rows.tree_rebuild import BOOT_KEY, CONFLICTS_PREFIX
 from dynamo.core.values import dvv
 from dynamo.core.values.records import HintRow, encode_record, tree_hash
@@ -42,7 +42,7 @@ def in_order(keys: Iterable[bytes]) -> list[bytes]:
 def summary_of(storage_keys: Iterable[bytes]) -> BucketSummary:
     summary = BucketSummary()
     for storage_key in storage_keys:
-        summary.add(tag_of(storage_key), leaf_of(storage_key))
+        summary.add(bucket_of(storage_key), leaf_of(storage_key))
     return summary
 
 

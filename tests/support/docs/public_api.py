@@ -28,6 +28,8 @@ INTEGRATIONS = (
     "flask_caching.DynamoCache",
     "asgi.SessionMiddleware",
     "asgi.Session",
+    "asgi.SessionStore",
+    "user_sessions.UserSession",
     "limits.DynamoStorage",
 )
 SPECIAL_METHODS = {

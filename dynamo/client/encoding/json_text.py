@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-from array import array
-from itertools import accumulate
 
 import msgspec
 
@@ -13,8 +11,8 @@ from dynamo.client.encoding.values import DEPTH_MAX
 CHUNK_BYTES = 64 << 10
 TOO_DEEP = f"the JSON is nested deeper than {DEPTH_MAX} levels"
 
-_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # 1 and -1 as signed bytes
-_NOT_BRACKETS = bytes(set(range(256)) - set(b"[{]}"))
+_AS_ARRAYS = bytes.maketrans(b"{}", b"[]")
+_NOT_STRUCTURE = bytes(set(range(256)) - set(b'[{]}"'))
 # Every number that might be out of range has 200 digits, or an exponent of three digits.
 _LARGE_NUMBER = re.compile(rb"(?<![-\d.])-?(?=\d{200}|[\d.]++[eE]\+?\d{3})[-+\d.eE]+")
 
@@ -27,16 +25,25 @@ def check(text: bytes) -> None:
         raise ValueError(TOO_DEEP) from None
     if not text.isascii():
         text.decode()
-    bare = without_strings(text)
-    depth = start = 0
+    check_depth(text)
+    bare, start = without_strings(text), 0
     while start < len(bare):  # in pieces that end at a comma, so that other threads can run
         end = bare.find(b",", start + CHUNK_BYTES) + 1 or len(bare)
-        steps = array("b", bare[start:end].translate(_STEPS, _NOT_BRACKETS))
-        if max(accumulate(steps, initial=depth)) > DEPTH_MAX:
-            raise ValueError(TOO_DEEP)
         for number in _LARGE_NUMBER.finditer(bare, start, end):
             msgspec.json.decode(number[0])
-        depth, start = depth + sum(steps), end
+        start = end
+
+
+def check_depth(text: bytes) -> None:
+    """Raise ValueError if valid JSON is nested deeper than DEPTH_MAX."""
+    if len(text) <= 2 * DEPTH_MAX:
+        return
+    structure = _without_escapes(text).translate(_AS_ARRAYS, _NOT_STRUCTURE)
+    brackets = without_strings(structure.replace(b'""', b""))
+    for _ in range(DEPTH_MAX):
+        if not (brackets := brackets.replace(b"[]", b"")):  # removes the innermost level
+            return
+    raise ValueError(TOO_DEEP)
 
 
 def compact(text: bytes) -> bytes:
@@ -48,10 +55,14 @@ def compact(text: bytes) -> bytes:
 
 def without_strings(text: bytes) -> bytes:
     """Return the punctuation, numbers and literals of JSON text."""
-    text = text.replace(b"\\\\", b"").replace(b'\\"', b"")
+    text = _without_escapes(text)
     kept, in_string = [], 0
     for start in range(0, len(text), CHUNK_BYTES):
         parts = text[start : start + CHUNK_BYTES].split(b'"')
         kept.append(b"".join(parts[in_string::2]))
         in_string = (in_string + len(parts) - 1) % 2
     return b"".join(kept)
+
+
+def _without_escapes(text: bytes) -> bytes:
+    return text.replace(b"\\\\", b"").replace(b'\\"', b"")
