@@ -16,6 +16,13 @@ from dynamo.client.options import Seconds, seconds_ms
 from dynamo.integrations.connections import Location, Store, bucket_name, web_view
 from dynamo.integrations.sessions import BUCKET, Cookie, SessionDict, WebSession, check_separation
 from dynamo.integrations.threads import in_thread
+from dynamo.integrations.user_sessions import (
+    BulkFlow,
+    UserId,
+    UserSession,
+    list_sessions,
+    revoke_sessions,
+)
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -80,6 +87,33 @@ class Session(SessionDict):
         super().clear()
 
 
+class SessionStore:
+    """The sessions of a `SessionMiddleware` that has the same `store` and client options."""
+
+    def __init__(self, store: Store | AsyncBucket[Any] = None, **options: Any) -> None:
+        self._store: Location | AsyncBucket[Any]
+        if isinstance(store, AsyncBucket):
+            name = options.pop("bucket", None) or bucket_name(store.name, BUCKET)
+            self._store = web_view(store, name, options)
+        else:
+            self._store = Location(store, BUCKET, options)
+            if not store and not self._store.is_bucket_named:
+                check_separation(os.environ.get("DYNAMO_URL"))
+
+    async def _open(self) -> View[Any]:
+        return await self._store.open_async() if isinstance(self._store, Location) else self._store
+
+    async def user_sessions(self, **fields: UserId) -> list[UserSession]:
+        """Scan the bucket for the live sessions that have these fields, as in `user="ada"`."""
+        web = WebSession(await self._open(), None, json, lambda _: 0)
+        return await _run_bulk(web.bucket, list_sessions(web, fields))
+
+    async def revoke_user_sessions(self, **fields: UserId) -> int:
+        """Revoke the `user_sessions`, and return their number."""
+        web = WebSession(await self._open(), None, json, lambda _: 0)
+        return await _run_bulk(web.bucket, revoke_sessions(web, fields))
+
+
 class SessionMiddleware:
     """Provides `request.session`, stored in `store`: a bucket, a URL or a directory.
 
@@ -126,14 +160,7 @@ class SessionMiddleware:
             if not re.fullmatch(r"[!#-:>-~]+", text):
                 raise ConfigurationError(f"{text!r} is not a valid cookie name, path or domain")
         self.app = app
-        self._store: Location | AsyncBucket[Any]
-        if isinstance(store, AsyncBucket):
-            name = options.pop("bucket", None) or bucket_name(store.name, BUCKET)
-            self._store = web_view(store, name, options)
-        else:
-            self._store = Location(store, BUCKET, options)
-            if not store and not self._store.is_bucket_named:
-                check_separation(os.environ.get("DYNAMO_URL"))
+        self._store = SessionStore(store, **options)
         self._name = session_cookie
         self._lifetime = MAX_AGE if max_age is None else -(-seconds_ms("max_age", max_age) // 1000)
         self._expiry = "" if max_age is None else f"; Max-Age={self._lifetime}"
@@ -148,9 +175,7 @@ class SessionMiddleware:
         if scope["type"] not in ("http", "websocket"):
             await self.app(scope, receive, send)
             return
-        bucket = (
-            await self._store.open_async() if isinstance(self._store, Location) else self._store
-        )
+        bucket = await self._store._open()
         key = _cookie(scope["headers"], self._name)
         stored = WebSession(bucket, key, json, lambda _: self._lifetime)
         data = await _run(bucket, stored.load()) if stored.key else {}
@@ -187,6 +212,13 @@ async def _run[R](bucket: View[Any], flow: Flow[R]) -> R:
     if isinstance(bucket, AsyncBucket):
         return await bucket._driver.run(flow)
     result: R = await in_thread(bucket._driver.run, flow)
+    return result
+
+
+async def _run_bulk[R](bucket: View[Any], flow: BulkFlow[R]) -> R:
+    if isinstance(bucket, AsyncBucket):
+        return await bucket._driver.run_batch(flow)
+    result: R = await in_thread(bucket._driver.run_batch, flow)
     return result
 
 

@@ -25,6 +25,7 @@ from dynamo.integrations.sessions import (
     WebSession,
     check_separation,
 )
+from dynamo.integrations.user_sessions import UserId, UserSession, list_sessions, revoke_sessions
 
 # Settings that a reader of Flask-Session's manual would expect to apply.
 IGNORED_SETTINGS = {
@@ -122,3 +123,18 @@ class DynamoSessionInterface(SessionInterface):
     def regenerate(self, session: DynamoSession) -> None:
         """Call `session.regenerate()`. Code written for Flask-Session uses this form."""
         session.regenerate()
+
+    def user_sessions(self, **fields: UserId) -> list[UserSession]:
+        """Return the live sessions that have all of these fields, as in `user="ada"`.
+
+        With Flask-Login, the field is `_user_id`. This scans the session bucket.
+        """
+        web = WebSession(self._location.open(), None, self.serializer, lambda _: 0)
+        sessions: list[UserSession] = web.bucket._driver.run_batch(list_sessions(web, fields))
+        return sessions
+
+    def revoke_user_sessions(self, **fields: UserId) -> int:
+        """Revoke the `user_sessions`, and return their number."""
+        web = WebSession(self._location.open(), None, self.serializer, lambda _: 0)
+        count: int = web.bucket._driver.run_batch(revoke_sessions(web, fields))
+        return count

@@ -45,23 +45,28 @@ class Stored(NamedTuple):
     live: bool  # it exists, and has not ended or expired
 
 
+def shorten_id(error: DynamoError, key: str) -> None:
+    """Shorten a session id in an error, because the id is the user's cookie."""
+    shown = key[:ID_CHARS_SHOWN]
+    pattern, short = re.compile(rf"{re.escape(shown)}[\w-]+"), f"{shown}..."
+    for name, value in list(vars(error).items()):
+        if isinstance(value, str):
+            setattr(error, name, pattern.sub(short, value))
+    hint, error.hint = error.hint, None  # otherwise `str` includes it
+    error.args, error.hint = (pattern.sub(short, str(error)),), hint
+
+
 def _hides_id[**P, R](
     function: Callable[Concatenate[CallContext, str, P], Flow[R]],
 ) -> Callable[Concatenate[CallContext, str, P], Flow[R]]:
-    """Shorten the session id in the errors of a flow, because the id is the user's cookie."""
+    """Shorten the session id in the errors of a flow."""
 
     @wraps(function)
     def flow(calls: CallContext, key: str, /, *args: P.args, **kwargs: P.kwargs) -> Flow[R]:
         try:
             return (yield from function(calls, key, *args, **kwargs))
         except DynamoError as error:
-            shown = key[:ID_CHARS_SHOWN]
-            pattern, short = re.compile(rf"{re.escape(shown)}[\w-]+"), f"{shown}..."
-            for name, value in list(vars(error).items()):
-                if isinstance(value, str):
-                    setattr(error, name, pattern.sub(short, value))
-            hint, error.hint = error.hint, None  # otherwise `str` includes it
-            error.args, error.hint = (pattern.sub(short, str(error)),), hint
+            shorten_id(error, key)
             raise
 
     return flow
@@ -98,6 +103,15 @@ def read(
     else:
         response: m.GetOk = response_of(op)
         siblings, context = list(_decode(response.values)), response.context
+    return _stored(calls, siblings, context)
+
+
+def from_values(calls: CallContext, values: list[Any], context: bytes) -> Stored:
+    """Return the session in the result of a scan."""
+    return _stored(calls, list(_decode(values)), context)
+
+
+def _stored(calls: CallContext, siblings: list[Record], context: bytes) -> Stored:
     record = merge(siblings)
     expired = 0 < record.expires_ms <= calls.clock.wall_ms()
     return Stored(record, context, bool(siblings) and not record.ended and not expired)

@@ -155,7 +155,7 @@ class WebSession:
         self._are_ids_checked = False
         self.key = self._ids[0] if self._ids else ""
         self.live = False  # whether this request has loaded or created the session
-        self._bucket = bucket
+        self.bucket = bucket
         self._serializer = serializer
         self._lifetime = lifetime
         self._base: dict[str, Field] = {}  # the fields that the request's changes are relative to
@@ -163,8 +163,8 @@ class WebSession:
         self._rotated_from: list[str] = []  # by this request
 
     @property
-    def _calls(self) -> CallContext:
-        return self._bucket._calls  # the bucket is stored instead, because it can be pickled
+    def calls(self) -> CallContext:
+        return self.bucket._calls  # the bucket is stored instead, because it can be pickled
 
     @property
     def cookie(self) -> str:
@@ -173,7 +173,7 @@ class WebSession:
 
     def run[R](self, flow: Flow[R]) -> R:
         """Run a flow with a blocking client."""
-        result: R = self._calls.driver.run(flow)
+        result: R = self.calls.driver.run(flow)
         return result
 
     def load(self) -> Flow[Data]:
@@ -192,7 +192,7 @@ class WebSession:
         self.key = next(iter(sessions))
         record = merge(stored.record for stored in sessions.values())
         try:
-            data = self._data(record.fields)
+            data = self.deserialize(record.fields)
         except Exception as error:  # a serializer can raise anything
             log.warning("ignoring a session that cannot be deserialized: %s", type(error).__name__)
             self._ids = []
@@ -205,12 +205,12 @@ class WebSession:
 
     def _read_verified(self, key: str) -> Flow[Stored]:
         """Read an id, and apply a logout of its earlier ids."""
-        record, context, live = yield from read(self._calls, key)
+        record, context, live = yield from read(self.calls, key)
         if live and record.unverified:
             checked = yield from self._verify(record)
             if checked != record and not checked.revoked:
                 with suppress(OperationError):
-                    yield from write(self._calls, key, checked, context)
+                    yield from write(self.calls, key, checked, context)
             record = checked
         if record.ended and record.fields:  # erase what was written concurrently with the logout
             with suppress(OperationError):
@@ -222,7 +222,7 @@ class WebSession:
         older = [key for key in sessions if key != self.key]
         record = self._updated(merged, {})
         record.unverified = frozenset([*older, *sorted(record.unverified)][:UNVERIFIED_MAX])
-        yield from write(self._calls, self.key, record, sessions[self.key].context)
+        yield from write(self.calls, self.key, record, sessions[self.key].context)
         for key in older:
             old, context, _ = sessions[key]
             yield from self._end(key, replace(old, successors=frozenset([self.key])), context)
@@ -234,7 +234,7 @@ class WebSession:
             return
         self._are_ids_checked = True
         for key in self._unused_ids():
-            stored = yield from read_everywhere(self._calls, key)
+            stored = yield from read_everywhere(self.calls, key)
             if stored is None:
                 return
             if not stored.live:
@@ -256,7 +256,7 @@ class WebSession:
         kept = [old for old in self._unused_ids() if old != key]
         self.live, self._base, self._rotated_from = False, {}, []
         changes = self._changes(data)
-        self._stored = yield from write(self._calls, key, self._updated(Record(), changes), b"")
+        self._stored = yield from write(self.calls, key, self._updated(Record(), changes), b"")
         self.key, self.live, self._base = key, True, changes
         self._ids = [key, *kept[1 - COOKIE_IDS_MAX :]]
         yield from self.drop_absent_ids()
@@ -269,7 +269,7 @@ class WebSession:
                 yield from self.revoke()
                 raise SessionEnded
         for left in reversed(range(SAVE_ATTEMPTS)):
-            record, context, live = yield from read(self._calls, self.key, known=self._stored)
+            record, context, live = yield from read(self.calls, self.key, known=self._stored)
             if not live:
                 raise SessionEnded
             record = self._updated(record, changes)
@@ -279,11 +279,11 @@ class WebSession:
             if left == SAVE_ATTEMPTS - 1 and context:
                 with suppress(EditRejected):
                     self._stored = yield from write_fields(
-                        self._calls, self.key, record, changes, context
+                        self.calls, self.key, record, changes, context
                     )
                     break
             with suppress(Overtaken):
-                self._stored = yield from write(self._calls, self.key, record, context, left > 0)
+                self._stored = yield from write(self.calls, self.key, record, context, left > 0)
                 break
         if self._stored.ended:
             yield from self.load()
@@ -294,10 +294,10 @@ class WebSession:
     def rotate(self, data: Data) -> Flow[None]:
         """Like `save`, but move the session to a new id and invalidate the old one."""
         changes, key = self._changes(data), new_id()
-        old, context, live = yield from read(self._calls, self.key, known=self._stored)
+        old, context, live = yield from read(self.calls, self.key, known=self._stored)
         if not old.revoked and not old.late_logout:
             for successor in old.successors:  # a login form submitted twice
-                live = live or (yield from read(self._calls, successor)).live
+                live = live or (yield from read(self.calls, successor)).live
         if not live:
             raise SessionEnded
         source = self._stored if old.ended else old
@@ -305,7 +305,7 @@ class WebSession:
         if len(record.unverified) < UNVERIFIED_MAX:
             record.unverified |= {self.key}
         # The new id is written first, so that a failure leaves the user logged in.
-        yield from write(self._calls, key, record, b"")
+        yield from write(self.calls, key, record, b"")
         yield from self._end(self.key, replace(old, successors=old.successors | {key}), context)
         self._rotated_from.append(self.key)
         base, self.key, self._ids = self._base | changes, key, [key]
@@ -325,15 +325,16 @@ class WebSession:
 
     def _revoke(self) -> Flow[None]:
         for key in dict.fromkeys([self.key, *self._ids] if self.key else []):
-            yield from self._revoke_with_successors(key, self.live and key == self.key)
+            yield from self.revoke_with_successors(key, self.live and key == self.key)
         self.key, self._ids, self.live, self._base = "", [], False, {}
 
-    def _revoke_with_successors(self, first: str, was_live: bool) -> Flow[None]:
+    def revoke_with_successors(self, first: str, was_live: bool) -> Flow[None]:
+        """Revoke an id and, if the caller has seen it live, the ids that it was rotated to."""
         pending = [first]
         while pending:
             key = pending.pop()
             known = self._stored if key == self.key else Record()
-            record, context, _ = yield from read(self._calls, key, known=known)
+            record, context, _ = yield from read(self.calls, key, known=known)
             if record.ended and not was_live:
                 # An id that was already invalid has no authority over its successors.
                 if record.successors and not record.late_logout:
@@ -349,7 +350,7 @@ class WebSession:
     def is_refresh_due(self, data: Data) -> bool:
         """Whether a sliding expiry lags far enough behind to be worth a write."""
         lifetime_ms = self._lifetime(data) * 1000
-        lag_ms = self._calls.clock.wall_ms() + lifetime_ms - self._stored.expires_ms
+        lag_ms = self.calls.clock.wall_ms() + lifetime_ms - self._stored.expires_ms
         return abs(lag_ms) > min(lifetime_ms / 10, REFRESH_MS_MAX)
 
     def commit(self, session: SessionDict) -> Flow[Cookie]:
@@ -378,7 +379,7 @@ class WebSession:
             return Cookie.DELETE if session.cleared else Cookie.KEEP
         if _has_data(self._stored) or self._unused_ids():
             return Cookie.SET
-        stored = yield from read_everywhere(self._calls, self.key)  # another site may have a login
+        stored = yield from read_everywhere(self.calls, self.key)  # another site may have a login
         return Cookie.SET if stored is None or _has_data(stored.record) else Cookie.DELETE
 
     def _end(self, key: str, record: Record, context: bytes) -> Flow[Record]:
@@ -387,18 +388,18 @@ class WebSession:
         marker = replace(
             record, fields={}, lifetime_ms=lifetime_ms, expires_ms=0, unverified=frozenset()
         )
-        return (yield from write(self._calls, key, marker, context))
+        return (yield from write(self.calls, key, marker, context))
 
     def _verify(self, record: Record) -> Flow[Record]:
         """Check a session's earlier ids for a logout, and drop those that every replica clears."""
         for key in record.unverified:
             earlier = Record()
             try:
-                earlier = (yield from read(self._calls, key, "all", all_sites=True)).record
+                earlier = (yield from read(self.calls, key, "all", all_sites=True)).record
                 record = replace(record, unverified=record.unverified - {key})
             except QuorumUnavailable, QuorumTimeout:
                 with suppress(QuorumUnavailable, QuorumTimeout):
-                    earlier = (yield from read(self._calls, key)).record
+                    earlier = (yield from read(self.calls, key)).record
             if earlier.revoked:
                 return replace(record, revoked=True)
         return record
@@ -406,16 +407,16 @@ class WebSession:
     def _has_late_logout(self, key: str) -> Flow[bool]:
         """Check an id that this request has rotated, in all sites if they respond."""
         with suppress(QuorumUnavailable, QuorumTimeout):
-            return (yield from read(self._calls, key, all_sites=True)).record.late_logout
-        return (yield from read(self._calls, key)).record.late_logout
+            return (yield from read(self.calls, key, all_sites=True)).record.late_logout
+        return (yield from read(self.calls, key)).record.late_logout
 
     def _updated(self, record: Record, changes: Mapping[str, Field]) -> Record:
         """Apply changes to a record, drop its old removals, and renew its expiry."""
-        now_ms = self._calls.clock.wall_ms()
+        now_ms = self.calls.clock.wall_ms()
         fields = without_old_removals(record.fields, now_ms)
         for name, field in changes.items():
             fields[name] = field._replace(version=max(now_ms, fields.get(name, field).version + 1))
-        lifetime_ms = round(self._lifetime(self._data(fields)) * 1000)
+        lifetime_ms = round(self._lifetime(self.deserialize(fields)) * 1000)
         if lifetime_ms <= 0:
             return Record(lifetime_ms=record.lifetime_ms, revoked=True)
         return Record(fields, lifetime_ms, now_ms + lifetime_ms, unverified=record.unverified)
@@ -428,7 +429,9 @@ class WebSession:
             old = self._base.get(name, removed)
             new = self._dump(item, old.legacy)
             # A value that is loaded and dumped again does not always give the same bytes.
-            if new.data != old.data and new != self._dump(self._data({name: old}), old.legacy):
+            if new.data != old.data and new != self._dump(
+                self.deserialize({name: old}), old.legacy
+            ):
                 changes[name] = new
         gone = [name for name, field in self._base.items() if field.data and name not in items]
         return changes | dict.fromkeys(gone, removed)
@@ -440,7 +443,8 @@ class WebSession:
         data = self._serializer.dumps(item)
         return Field(0, data.encode() if isinstance(data, str) else data)
 
-    def _data(self, fields: Mapping[str, Field]) -> Data:
+    def deserialize(self, fields: Mapping[str, Field]) -> Data:
+        """Return the data in stored fields."""
         data: Data = {}
         for _, item, legacy in fields.values():
             if item:

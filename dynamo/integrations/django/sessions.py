@@ -14,6 +14,9 @@ from dynamo.integrations.connections import Location, joined
 from dynamo.integrations.django import checks
 from dynamo.integrations.django.async_methods import threaded
 from dynamo.integrations.sessions import BUCKET, Data, SessionEnded, WebSession, ids_in, is_id
+from dynamo.integrations.user_sessions import UserId, UserSession, list_sessions, revoke_sessions
+
+USER_FIELD = "_auth_user_id"  # `django.contrib.auth.SESSION_KEY`
 
 # A production server runs no system checks, but its session middleware imports this at startup.
 if apps.ready and not settings.SESSION_ENGINE.startswith("django.contrib."):
@@ -138,6 +141,25 @@ class SessionStore(checks.CheckedStore, SessionBase):
     asave = threaded(save)
     adelete = threaded(delete)
     acycle_key = threaded(cycle_key)
+
+    @classmethod
+    def user_sessions(cls, user_id: UserId, /, **fields: UserId) -> list[UserSession]:
+        """Return the live sessions of the user with this primary key, by scanning the bucket.
+
+        `fields` are further values that a session must have, as in `tenant="acme"`.
+        """
+        web = cls()._open(None)
+        flow = list_sessions(web, {USER_FIELD: user_id, **fields})
+        sessions: list[UserSession] = web.bucket._driver.run_batch(flow)
+        return sessions
+
+    @classmethod
+    def revoke_user_sessions(cls, user_id: UserId, /, **fields: UserId) -> int:
+        """Revoke the `user_sessions`, and return their number."""
+        web = cls()._open(None)
+        flow = revoke_sessions(web, {USER_FIELD: user_id, **fields})
+        count: int = web.bucket._driver.run_batch(flow)
+        return count
 
     @classmethod
     def clear_expired(cls) -> None:
