@@ -104,6 +104,7 @@ def _application(monitor: Monitor, token: str, demo: Demo | None) -> ASGIApp:
         api("history", lambda request: state(request)["history"]),
         api("buckets", lambda x: buckets.state(monitor.survey, "count" in x.query_params)),
         api("keys", listing),
+        api("conflicts", lambda request: keys.list_conflicts(connection)),
         api("rows", rows),
         api("key", key),
         *(_static(path) for path in STATIC.rglob("*") if path.suffix in MEDIA_TYPES),

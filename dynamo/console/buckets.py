@@ -14,7 +14,7 @@ from dynamo.client.formatting import size_text
 from dynamo.core.base import reports
 
 AUTO_COUNT_ROWS_MAX = 100_000  # over all replicas; a larger ring is counted only on request
-AUTO_COUNT_S = 60
+AUTO_COUNT_S, RETRY_S = 60, 5
 BUCKETS_MAX = 1_000
 
 
@@ -31,7 +31,7 @@ class Buckets:
     def state(self, survey: Survey, count: bool) -> dict[str, object]:
         """Return the buckets, largest first. `count` starts a new count."""
         small = sum(reply["keys"] for reply in survey.replies.values()) <= AUTO_COUNT_ROWS_MAX
-        due = small and time.time() - self._counted_s > AUTO_COUNT_S
+        due = small and time.time() - self._counted_s > (RETRY_S if self._error else AUTO_COUNT_S)
         if (count or due) and self._counting.acquire(blocking=False):
             threading.Thread(target=self._count, name="count", daemon=True).start()
         replies = self._connection.transport.status(

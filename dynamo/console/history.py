@@ -18,6 +18,7 @@ WINDOWS_S = (120, 600, 3_600)
 POINTS = 120
 RING = ""  # the name of the series for all nodes together
 NOT_ERRORS = ("ok", "conflict")
+OWN_KIND = "scan"  # the console lists keys with these requests, so they do not count as load
 
 
 class Point(NamedTuple):
@@ -92,10 +93,12 @@ def _reading(report: reports.Metrics, now_s: float) -> Sample:
     families = {name: samples for name, _, _, samples in report["metrics"]}
     reading = Sample(now_s)
     for labels, count in families.get("dynamo_requests", ()):
-        reading.requests += count
-        reading.errors += 0 if labels["outcome"] in NOT_ERRORS else count
-    for _, buckets, _ in families.get("dynamo_request_duration_seconds", ()):
-        reading.latency.update({float(bound): count for bound, count in buckets})
+        if labels.get("kind") != OWN_KIND:
+            reading.requests += count
+            reading.errors += 0 if labels["outcome"] in NOT_ERRORS else count
+    for labels, buckets, _ in families.get("dynamo_request_duration_seconds", ()):
+        if labels.get("kind") != OWN_KIND:
+            reading.latency.update({float(bound): count for bound, count in buckets})
     gauges = reading.gauges
     for name, family in (
         ("started", "process_start_time_seconds"),

@@ -6,8 +6,10 @@ Values are sent as text, because JavaScript would round large integers.
 from __future__ import annotations
 
 import time
+from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
 from dynamo.admin import explain, key_view
 from dynamo.admin.connection import AdminConnection
@@ -15,17 +17,19 @@ from dynamo.admin.errors import Unhealthy
 from dynamo.admin.key_view import KeyView, NodeVersion, Value
 from dynamo.admin.placement import encode_key
 from dynamo.admin.survey import Survey
+from dynamo.admin.usage import top_keys
 from dynamo.client.api.blocking import connect
 from dynamo.client.api.raw import Raw
 from dynamo.client.calls.scan_cursors import Position, from_cursor, to_cursor
 from dynamo.client.calls.scan_pages import TRIES, Listings, Pager
 from dynamo.client.deadlines import until_ms
 from dynamo.client.errors import AccessDenied, KeyInvalid
-from dynamo.client.formatting import entry_text, key_arg, key_text, size_text, value_text
+from dynamo.client.formatting import BASE64, entry_text, key_arg, key_text, size_text
 from dynamo.client.options import bucket_prefix
 from dynamo.client.parsing import parse_key, parse_sort_key
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import ScanParams
+from dynamo.core.admin.usage import TOP_MAX
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
@@ -63,19 +67,26 @@ def _entry(full: bytes) -> dict[str, str]:
     """Return the label of a key or a group prefix, and the arguments that select it."""
     _, group, raw = groups.split(full)
     if group and not raw:
-        return {"label": key_text(group), "group": key_arg(group)}
+        return {"label": key_text(group), "group": _argument(group)}
     key = sort_keys.decode(raw) if group else raw
     return {
         "label": entry_text(group or None, key),
-        "group": key_arg(group),
-        "key": key_arg(key, bool(group)),
+        "group": _argument(group),
+        "key": _argument(key, bool(group)),
     }
+
+
+def _argument(key: sort_keys.SortKey, grouped: bool = False) -> str:
+    """Return a key in a form that survives a text field and the clipboard."""
+    if (text := key_arg(key, grouped)).isprintable() or not isinstance(key, str | bytes):
+        return text
+    return BASE64 + b64encode(key.encode() if isinstance(key, str) else key).decode()
 
 
 @contextmanager
 def _raw_client(connection: AdminConnection, survey: Survey) -> Iterator[Raw]:
     seeds = ",".join(str(survey.ring.nodes[name]) for name in survey.replies)
-    with connect(f"dynamo://{seeds}", key=connection.options().key) as client:
+    with connect(f"dynamo://{seeds}", key=connection.options().key, slow_call=0) as client:
         yield Raw(client)
 
 
@@ -159,20 +170,29 @@ def list_rows(
     return {"rows": rows, "partition": partition, "after": last}
 
 
+def list_conflicts(connection: AdminConnection) -> list[dict[str, object]]:
+    """Return the keys with the most unresolved siblings. This reads one replica of every key."""
+    top = {bytes.fromhex(x["key"]): x for x in top_keys(connection, b"", "conflicts", TOP_MAX)}
+    return [
+        {
+            "bucket": groups.split(full).bucket.decode(errors="replace"),
+            "siblings": key["siblings"],
+            **_entry(full),
+        }
+        for full, key in top.items()
+    ]
+
+
 def _row(full: bytes, view: KeyView) -> dict[str, object]:
     newest = next(iter(view.shown), None)
     return {
         "label": key_text(sort_keys.decode(groups.split(full).key), grouped=True),
         "key": _entry(full)["key"],
-        "text": _preview(newest) if newest and not newest.truncated else None,
+        "text": newest and explain.value_texts([newest], PREVIEW_CHARS)[0],
         "size": newest and size_text(newest.size),
         "written": newest and newest.stamp_ms / 1000,
         **_condition(view),
     }
-
-
-def _preview(value: Value) -> str:
-    return value_text(explain.decoded(value), PREVIEW_CHARS)
 
 
 def _condition(view: KeyView) -> dict[str, object]:
@@ -226,25 +246,27 @@ def inspect(
 ) -> dict[str, object]:
     """Return what `dynamo explain` shows."""
     full = _full_key(survey, bucket, group, key)
-    view = explain.inspect(connection, survey, full)
+    view, entry = explain.inspect(connection, survey, full), _entry(full)
+    advice = explain.next_step(view, entry["key"], bucket=bucket, group=entry["group"] or None)
     return {
-        "label": _entry(full)["label"],
+        "label": entry["label"],
         "headline": key_view.headline(view),
         **_condition(view),
         "partition": view.partition,
-        "values": [_value(view, value) for value in view.values],
+        "values": [
+            *map(partial(_value, view), view.values, explain.value_texts(view.values), strict=True)
+        ],
         "nodes": [_node_version(view, version) for version in view.versions if version.role],
         "notes": [note for note in explain.notes(view, survey.sides()) if note],
-        "next": explain.next_step(view, key, bucket=bucket, group=group or None).splitlines()[0],
+        "next": advice.splitlines()[0],
     }
 
 
-def _value(view: KeyView, value: Value) -> dict[str, object]:
-    shown = not value.tombstone and not value.truncated
+def _value(view: KeyView, value: Value, text: str | None) -> dict[str, object]:
     expired = "Tombstone" if value.tombstone else "Expired value"
     return {
         "title": f"Value {value.number}" if value.number else expired,
-        "text": value_text(explain.decoded(value)) if shown else None,
+        "text": text,
         "deleted": value.tombstone,
         "size": size_text(value.size),
         "dots": [key_view.dot_text(view, dot) for dot in value.dots],

@@ -16,7 +16,7 @@ from dynamo.admin.health.verdict import verdict
 from dynamo.admin.links import link_summary
 from dynamo.admin.membership import Membership
 from dynamo.admin.site_lag import SiteLag
-from dynamo.admin.status import status_json
+from dynamo.admin.status import describe_conflicts, status_json
 from dynamo.admin.survey import Survey
 from dynamo.admin.transfers import transfer_rows
 from dynamo.client.formatting import natural_order
@@ -85,6 +85,7 @@ def snapshot(
         "checks": [{"name": x.name, "fine": x.passed_text(inputs)} for x in checks.CHECKS],
         "metrics": metrics.get(RING, Point())._asdict(),
         "away": survey.unavailable,
+        "conflicts": describe_conflicts(survey),
         "under_replicated": len(under_replicated),
         "segments": _segments(survey, inputs.membership.moving),
         "transfers": _copies(inputs.transfers),

@@ -14,13 +14,14 @@ from itertools import count
 
 from dynamo.admin.changes import describe_change
 from dynamo.admin.health.checks import CHECKS
-from dynamo.admin.health.findings import CHANGING, CRITICAL, DEGRADED, HEALTHY, CheckInput
+from dynamo.admin.health.findings import CHANGING, CRITICAL, DEGRADED, HEALTHY, LEVELS, CheckInput
 from dynamo.admin.survey import Survey
 from dynamo.admin.tasks import RUNNING
 from dynamo.client.formatting import join_words, plural
 from dynamo.console.changes import task_title
 from dynamo.console.snapshot import Problem
 from dynamo.core.base import reports
+from dynamo.core.cluster.items import NODES_MAX
 
 EVENTS_MAX = 500
 BRIEF_S = 3.0  # a harmless finding that clears within this time is omitted
@@ -41,6 +42,7 @@ class Event:
     """`at` is a Unix time, and `kind` is "info", "good", "warn" or "bad".
 
     Related events have the same `group`, unless it is 0. `change` marks those of ring changes.
+    The event with the highest `severity` stands for its group.
     """
 
     at: float
@@ -49,6 +51,7 @@ class Event:
     nodes: tuple[str, ...] = ()
     group: int = 0
     change: bool = False
+    severity: int = 0
 
 
 @dataclass
@@ -111,14 +114,20 @@ class Timeline:
         self._problems(inputs.survey, problems)
 
     def _add(
-        self, kind: str, text: str, nodes: Iterable[str], group: int = 0, change: bool = False
+        self,
+        kind: str,
+        text: str,
+        nodes: Iterable[str],
+        group: int = 0,
+        change: bool = False,
+        severity: int = 0,
     ) -> Event:
         """Add an event to `group`, or by default to that of related events."""
         nodes = tuple(nodes)
         group = group or self._related_group({*nodes} or {""}, change, kind == "bad")
         if group in self._groups:
             self._groups[group].active_s = self._now_s
-        event = Event(self._now_s, kind, text, nodes, group, change)
+        event = Event(self._now_s, kind, text, nodes, group, change, severity)
         if event not in self.events:
             self.events.append(event)
         return event
@@ -204,7 +213,9 @@ class Timeline:
                 if not group and finding.level == HEALTHY:
                     group = next(self._group_ids)
                 kind = "bad" if finding.level in (DEGRADED, CRITICAL) else "warn"
-                event = self._add(kind, _opening_text(problem), problem.nodes, group)
+                severity = LEVELS.index(finding.level) * NODES_MAX + len(survey.unavailable)
+                text = _opening_text(problem)
+                event = self._add(kind, text, problem.nodes, group, severity=severity)
                 self._first.setdefault(subject, event)
         for subject, (old, *_) in before.items():
             if subject not in self._open:

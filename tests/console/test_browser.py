@@ -4,6 +4,8 @@ import os
 import re
 import shlex
 import signal
+import subprocess
+import sys
 import threading
 from contextlib import contextmanager
 
@@ -292,3 +294,110 @@ def test_sites_and_their_lag_are_shown(page):
         follow(page, "Nodes")
         members = page.get_by_role("group", name="Members").get_by_role("row")
         expect(members.filter(has_text="n6")).to_contain_text("· us")
+
+
+def test_siblings_are_found_from_the_overview_and_can_be_told_apart(page, ring):
+    pairs = {"long": ["x" * 3000 + end for end in ("one", "two")], "typed": [42, "42"]}
+    pairs["huge"] = ["x" * 9000 + end for end in "12"]
+    with ring.client(w="all") as kv:
+        for key, values in pairs.items():
+            for value in values:
+                kv.bucket("shop").put(key, value, context=None)
+    expect(region(page, "Findings")).to_contain_text("Unresolved siblings")
+    expect(region(page, "Findings")).not_to_contain_text("No problems found")
+    follow(page, "List the keys")
+    for key, expected in (("long", [r"xtwo", r"xone"]), ("typed", ['^"42"$', "^42$"])):
+        follow(page, key)
+        expect(region(page, "Siblings").locator("pre")).to_have_text([*map(re.compile, expected)])
+        page.go_back()
+    follow(page, "huge")
+    expect(region(page, "Summary").locator("code")).to_contain_text("dynamo siblings huge")
+
+
+def test_a_copied_command_and_the_form_address_the_shown_key(page, ring):
+    keys = ["a  b", "a\nb", "a\N{NO-BREAK SPACE}b", "a b", "ab"]
+    with ring.client(w="all") as kv:
+        kv.put_many({key: f"value {number}" for number, key in enumerate(keys)})
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    follow(page, "Buckets")
+    links, shown = region(page, "Keys and groups").locator(".keys a"), set()
+    expect(links).to_have_count(len(keys))
+    for link in [each.get_attribute("href") for each in links.all()]:
+        page.evaluate("link => location.hash = link", link)
+        page.reload()
+        value = region(page, "Value").locator("pre").inner_text()
+        page.get_by_role("button", name="Inspect").click()
+        expect(region(page, "Value").locator("pre")).to_have_text(value)
+        region(page, "Summary").locator("code").click()
+        page.keyboard.press("Control+C")
+        _, *words = shlex.split(page.evaluate("navigator.clipboard.readText()"))
+        command = [sys.executable, "-m", "dynamo", *words]
+        assert subprocess.check_output(command, text=True).strip() == value
+        shown.add(value)
+    assert len(shown) == len(keys)
+
+
+def test_back_returns_to_the_same_place_in_a_sorted_list(page, ring):
+    keys = [f"{'customer/' * 4}{number:04}" for number in range(200)]
+    with ring.client(w="all") as kv:
+        kv.put_many(dict.fromkeys(keys, 1))
+    page.set_viewport_size({"width": 1280, "height": 500})
+    follow(page, "Buckets")
+    links = region(page, "Keys and groups").locator(".keys a")
+    for count in (50, 100):
+        expect(links).to_have_count(count)
+        page.get_by_role("button", name="Load more").click()
+    expect(links).to_have_count(150)
+    listed = links.all_inner_texts()
+    assert listed == sorted(listed)
+    assert links.last.evaluate("link => link.scrollWidth <= link.clientWidth")
+    links.last.scroll_into_view_if_needed()
+    top = page.evaluate("scrollY")
+    links.last.click()
+    expect(region(page, "Summary")).to_be_visible()
+    page.go_back()
+    expect(links).to_have_text(listed)
+    assert page.evaluate("scrollY") == top > 0
+
+
+def test_an_outage_is_summarized_by_its_worst_event_and_a_listing_recovers(page, installed):
+    with (
+        dynamo.local(nodes=3, n=2, durability="fsync") as ring,
+        served("console", "--url", ring.url, "--interval", "1s", **installed) as link,
+    ):
+        with ring.client(w="all") as kv:
+            kv.put_many({f"k{number}": 1 for number in range(30)})
+        page.goto(link)
+        for name in ("n2", "n3"):
+            ring.stop(name)
+        expect(region(page, "Findings")).to_contain_text("no key can be written")
+        follow(page, "Buckets")
+        keys = region(page, "Keys and groups")
+        expect(keys).to_contain_text("Incomplete")
+        ring.start("n2")
+        expect(keys.locator(".keys a")).to_have_count(30)
+        follow(page, "Events")
+        timeline = region(page, "Timeline")
+        expect(timeline.get_by_text("n3 is down", exact=True).first).to_be_attached()
+        ring.start("n3")
+        summary = timeline.locator("summary", has_text="resolved after")
+        expect(summary).to_contain_text("no key can be written")
+
+        for name in ("n1", "n2", "n3"):
+            ring.stop(name)
+        for name in ("n1", "n2", "n3"):
+            ring.start(name)
+            expect(timeline).to_contain_text(f"{name} restarted")
+        expect(page.get_by_role("status")).to_contain_text("healthy")
+        assert "lost writes" not in timeline.text_content()
+
+
+def test_an_old_link_in_another_tab_locks_out_neither(browser):
+    with console_of(LargeFakeRing(6)) as link, browser.new_context() as context:
+        first, second = context.new_page(), context.new_page()
+        first.goto(link)
+        expect(region(first, "Health")).to_be_visible()
+        second.goto(link.partition("#")[0] + "#token=outdated")
+        expect(region(second, "Health")).to_be_visible()
+        first.reload()
+        expect(region(first, "Health")).to_be_visible()

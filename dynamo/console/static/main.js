@@ -9,20 +9,23 @@ import { h, patch } from "./dom.js";
 import { timestamp } from "./format.js";
 import { LEVELS, badge, empty } from "./parts.js";
 import * as buckets from "./views/buckets.js";
+import * as conflicts from "./views/conflicts.js";
 import * as events from "./views/events.js";
 import * as group from "./views/group.js";
 import * as key from "./views/key.js";
 import * as nodes from "./views/nodes.js";
 import * as overview from "./views/overview.js";
 
-const VIEWS = new Map(Object.entries({ overview, nodes, buckets, group, key, events }));
+const VIEWS = new Map(Object.entries({ overview, nodes, buckets, group, conflicts, key, events }));
 const TABS = [...VIEWS].filter(([, view]) => !view.parent);
 const POLL_MS = 2000;
 const DEMO_POLL_MS = 500;
+const VISITED_MAX = 20;
 
 let state = null; // the last response of api/state
 let failure = null; // the error of the last request for it
 let page = null; // the current view, with its parameters and data
+const visited = new Map(); // the recent pages, by the state of their history entries
 let timer = 0;
 let polls = 0;
 let frame = 0;
@@ -32,8 +35,19 @@ function navigate() {
   const { name, params } = route();
   const view = VIEWS.get(name) ?? overview;
   const moved = ["node", "after"].some((field) => params[field] !== page?.params[field]);
-  if (view !== page?.view || moved) scrollTo(0, 0);
-  page = { view, params, data: null, error: "", loading: false };
+  const earlier = visited.get(history.state);
+  if (page) page.top = scrollY;
+  if (earlier && earlier !== page) { // Back or Forward
+    page = earlier;
+    if (state) draw();
+    scrollTo(0, page.top);
+  } else {
+    if (view !== page?.view || moved) scrollTo(0, 0);
+    page = { view, params, data: null, error: "", loading: false };
+    history.replaceState(Math.random(), "");
+    visited.set(history.state, page);
+    if (visited.size > VISITED_MAX) visited.delete(visited.keys().next().value);
+  }
   redraw();
   poll();
 }
@@ -107,6 +121,7 @@ function redraw() {
   frame = requestAnimationFrame(draw);
 }
 
+history.scrollRestoration = "manual";
 addEventListener("hashchange", navigate);
 addEventListener("redraw", redraw);
 addEventListener("refresh", poll);

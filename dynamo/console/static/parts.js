@@ -87,7 +87,11 @@ export function searchForm(view, action, ...inputs) {
   function onsubmit(event) {
     event.preventDefault();
     const before = location.href;
-    location.hash = href(view, Object.fromEntries(new FormData(event.currentTarget)));
+    const values = Object.fromEntries(new FormData(event.currentTarget));
+    for (const [name, , value = ""] of inputs) { // a text field drops line breaks
+      if (values[name] === value.replace(/[\r\n]/g, "")) values[name] = value;
+    }
+    location.hash = href(view, values);
     if (location.href === before) dispatchEvent(new Event("hashchange"));
   }
   const menu = (name, chosen, options) =>

@@ -13,9 +13,14 @@ export const title = "Buckets";
 
 export function load(state, params, data) {
   loadBuckets();
-  if (data) return data;
+  // A list that was incomplete during an outage starts again when more nodes respond.
+  const responding = state.error ? 0 : state.nodes.filter(({ answers }) => answers).length;
+  if (data && !((data.skipped || data.error) && responding > data.responding)) {
+    data.responding = responding;
+    return data;
+  }
   const query = { ...params, bucket: params.bucket ?? state.bucket };
-  const listing = { query, keys: new Map(), after: "", searched: 0, skipped: 0 };
+  const listing = { query, keys: new Map(), after: "", searched: 0, skipped: 0, responding };
   loadKeys(listing);
   return listing;
 }
@@ -58,10 +63,12 @@ export function render({ state, params, data }) {
 }
 
 const isGroup = (entry) => !entry.key;
+const byLabel = (a, b) => (a.label > b.label) - (a.label < b.label);
 
-function listed({ query, keys, searched }) {
+function listed({ query, keys, searched, skipped }) {
   const groups = [...keys.values()].filter(isGroup).length;
-  return (query.show === "groups" ? "" : `${plural(keys.size - groups, "key")} and `) +
+  return (skipped ? "Incomplete: " : "") +
+    (query.show === "groups" ? "" : `${plural(keys.size - groups, "key")} and `) +
     plural(groups, "group") + (searched < 1 ? ` in ${percent(searched)} of the ring` : "");
 }
 
@@ -90,14 +97,14 @@ function keyList(listing) {
   const { query: { bucket }, keys, after, busy, error, skipped } = listing;
   const more = { onclick: () => loadKeys(listing), "aria-disabled": busy };
   return [
-    h("ul.keys", [...keys.values()].map(({ label, ...entry }) => h("li",
+    h("ul.keys", [...keys.values()].sort(byLabel).map(({ label, ...entry }) => h("li",
       h("a", { href: href(isGroup(entry) ? "group" : "key", { bucket, ...entry }), title: label },
         label),
       isGroup(entry) && badge("info", "group")))),
     error && h("p.banner.bad", { role: "alert" }, error),
     skipped > 0 && h("p.banner.warn",
       `The list is incomplete: no replica responded for ${plural(skipped, "partition")}.`),
-    after === null ? !keys.size && empty("Nothing found.")
+    after === null ? !keys.size && !skipped && empty("Nothing found.")
       : keys.size >= KEYS_MAX ? empty("To see more, enter a longer prefix or use dynamo scan.")
       : h("p", h("button", more, busy ? "Searching…" : "Load more")),
   ];

@@ -47,16 +47,17 @@ function line(tag, { at, kind, text }, note, ...more) {
   return h(`${tag}.event`, h("time", timestamp(at)), swatch(kind), h("span", text, " ", note), more);
 }
 
-/** The summary is the latest failure or step of a ring change, or else the first warning. */
+/** The summary is the worst failure, the latest step of a ring change, or else the first warning. */
 function eventGroup(events, ongoing) {
   const [{ group, at }] = events;
-  const main = events.findLast(({ kind }) => kind === "bad") ??
+  const failures = events.filter(({ kind }) => kind === "bad");
+  const main = failures.toSorted((a, b) => a.severity - b.severity).at(-1) ??
     events.findLast(({ text }) => text.startsWith("Change ")) ??
     events.find(({ kind }) => kind === "warn") ?? events[0];
   const ontoggle = (event) => (event.target.open ? expanded.add(group) : expanded.delete(group));
   const latest = events.at(-1);
   const outcome = latest.kind === "good" && latest !== main && !main.change &&
-    badge("good", `resolved after ${duration(Math.ceil(latest.at - main.at))}`);
+    badge("good", `resolved after ${duration(Math.ceil(latest.at - (failures[0] ?? main).at))}`);
   return h("li", h("details", { "data-key": `${group} ${at}`, open: expanded.has(group), ontoggle },
     line("summary", main, ongoing || outcome, h("span", plural(events.length, "event"))),
     h("ol", events.map((event) => line("li", event)))));

@@ -62,11 +62,16 @@ function sites({ sites: all, nodes, lag }) {
       badge(seconds === null || blockers.length ? "warn" : "good", "lag"), h("p", message)))));
 }
 
-function findings({ findings: all, checks }) {
+function findings({ findings: all, checks, conflicts }) {
   const passed = checks.filter(({ name }) => !all.some(({ check }) => check === name));
   const more = all.slice(FINDINGS_SHOWN);
-  return card("Findings", all.length ? plural(all.length, "finding") : "No problems found",
+  const count = all.length + Boolean(conflicts);
+  return card("Findings", count ? plural(count, "finding") : "No problems found",
     h("div",
+      conflicts && h("ul.findings", h("li", badge("warn", "warning"), h("div",
+        h("p", h("strong", `Unresolved siblings in ${conflicts}`),
+          h("span.muted", "; without a merge function, a read raises ConflictError.")),
+        h("p", h("a", { href: href("conflicts") }, "List the keys"))))),
       findingList(all.slice(0, FINDINGS_SHOWN)),
       more.length > 0 &&
         h("details", h("summary", plural(more.length, "more finding")), findingList(more))),
