@@ -26,6 +26,7 @@ from tests.system.workstation import (
     WORKSTATION,
     Operator,
     build_wheel,
+    download_dependencies,
     text_of,
 )
 from tests.system.workstation import operator as operator
@@ -258,16 +259,30 @@ def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(operator: Operato
 
 
 def test_a_change_of_python_loses_nothing(operator: Operator) -> None:
-    operator.members = (1, 2, 3)
-    deploy(operator, PREVIOUS)
-    heading = "Change the Python version"
-    before, after = upgrade_runbook.inline_commands(RESTARTS, heading)
+    """The check stops the move of a RocksDB node before it is stopped."""
+    operator.members, wheels = (1, 2, 3), operator.folder / "wheels"
+    (wheel,) = wheels.glob(f"dynamo_ring-{CURRENT}-*.whl")
+    download_dependencies(wheel, "3.15", pip=("python3.15", "-m", "pip", "--quiet"))
+    deploy(operator, CURRENT)
+    operator.write()
+    heading, disks = "Change the Python version", DOCS / "operating/disks.md"
+    version, before, after = upgrade_runbook.inline_commands(RESTARTS, heading)
+    build, switch = (text_of(RESTARTS, heading, number=number) for number in (0, 1))
     with operator.writing():
-        for number in operator.members:
-            operator.run(for_host(number, before))
-            operator.hosts.run(number, for_host(number, text_of(RESTARTS, heading)))
-            operator.run(after)
-    upgrade_runbook.check_release(operator, PREVIOUS)
+        refusal = operator.hosts.run(1, f"if {build.strip()}; false; then :; fi")
+        assert "rocksdict is not installed" in " ".join(refusal.split())
+        for number in range(3):
+            conversion = text_of(disks, "Change the engine", number=number)
+            operator.type_in(for_host(1, conversion, shown=2))
+        assert "ok " in operator.hosts.run(1, build)
+        operator.run(before)
+        operator.hosts.run(1, switch)
+        operator.run(after)
+        operator.run("dynamo hosts restart n1")
+    assert re.search(
+        r"n1 +\S+ +3\.15\S* +sqlite\nn2 +\S+ +3\.14\S* +rocksdb", operator.run(version)
+    )
+    operator.verify()
 
 
 def test_an_older_ring_is_refused_and_then_upgraded_with_a_full_stop(operator: Operator) -> None:

@@ -49,10 +49,13 @@ def for_wheel(release: str, text: str) -> str:
     return re.sub(r"dynamo_ring-\S+\.whl", f"dynamo_ring-{release}-py3-none-any.whl", text)
 
 
-def download_dependencies(wheel: Path, python_version: str) -> None:
-    """Put the wheels that a host with this Python needs beside a wheel of dynamo."""
+def download_dependencies(wheel: Path, python_version: str, pip: tuple = PIP) -> None:
+    """Put the wheels that a host with this Python needs beside a wheel of dynamo.
+
+    pip evaluates environment markers for the Python that runs it, whatever the version.
+    """
     options = [f"--python-version={python_version}", "--only-binary=:all:", "-d", wheel.parent]
-    subprocess.run([*PIP, "download", *options, f"{wheel}[metrics]"], check=True)
+    subprocess.run([*pip, "download", *options, f"{wheel}[metrics]"], check=True)
 
 
 def build_wheel(folder: Path, release: str, python_version: str = "3.14") -> None:

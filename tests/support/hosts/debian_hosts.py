@@ -1,6 +1,7 @@
 """Debian 12 containers with their own systemd and sshd, on a private network without a gateway.
 
-Besides Debian's `python3`, which is too old for this release, they have conda-forge's `python3.14`.
+Besides Debian's `python3`, which is too old for this release, they have conda-forge's
+`python3.14` and `python3.15`.
 
 They need root, micromamba, and Debian's packages debootstrap, systemd-container and iproute2.
 Building the image takes a few minutes: set DEBIAN_IMAGE to a directory in which to keep it.
@@ -146,12 +147,18 @@ def debian_hosts(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> It
     if not (image / "usr/bin/sudo").exists():
         options = ["--variant=minbase", f"--include={PACKAGES}"]
         subprocess.run(["debootstrap", *options, "bookworm", image], check=True)
-    if not (link := image / "usr/local/bin/python3.14").is_symlink():
-        # A conda environment contains its own path, which must be the one that it has on a host.
-        place = ["-p", image / "opt/python", "--relocate-prefix", "/opt/python"]
-        create = ["micromamba", "create", "-q", "-y", *place, "-c", "conda-forge", "python=3.14"]
-        subprocess.run(create, check=True)
-        link.symlink_to("/opt/python/bin/python3.14")
+    for version in ("3.14", "3.15"):
+        if not (link := image / f"usr/local/bin/python{version}").is_symlink():
+            # A conda environment contains its own path, which must be the one on a host.
+            place = [
+                "-p",
+                image / f"opt/python{version}",
+                "--relocate-prefix",
+                f"/opt/python{version}",
+            ]
+            create = ["micromamba", "create", "-q", "-y", *place, "-c", "conda-forge"]
+            subprocess.run([*create, f"python={version}"], check=True)
+            link.symlink_to(f"/opt/python{version}/bin/python{version}")
     hosts = DebianHosts(tmp_path, image)
     yield hosts
     hosts.close()
