@@ -146,10 +146,10 @@ def check_new_name(connection: AdminConnection, name: str, grants: list[list[str
     """Refuse a second key with other permissions, which a rotation would not give it."""
     key = _valid_keys(connection).get(name)
     if key and sorted(key["allow"]) != sorted(grants) and not _has_role(key, NODE):
-        options = [word for grant in grants for word in ("--allow", grants_text([grant]))]
+        allow = tuple(grants_text([grant]) for grant in grants)
         raise Refused(
             f"{name} already has an access key, with the permissions {grants_text(key['allow'])}",
-            then=suggest.command("keys change", name, *options),
+            then=suggest.command("keys change", name, allow=allow),
             code="already_exists",
         )
 

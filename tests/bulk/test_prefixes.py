@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import shlex
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from itertools import count
@@ -76,10 +77,10 @@ def test_permissions_are_named_in_errors_and_change_for_running_clients(kv, caps
     assert "only for the bucket 'carts' with the prefix '42/'" in " ".join(err.split())
 
     _, err = run_text(capsys, "keys", "new", "shop", "--allow=read", code=exits.REFUSED)
-    assert "dynamo keys change shop --allow read" in " ".join(err.split())
+    advice = shlex.split(err.partition("Next: dynamo ")[2])
     with dynamo.connect(url, timeout=30) as running:
         assert running.bucket("carts").get("42/cart") == {"tea"}
-        run_json(capsys, "keys", "change", "shop", "--allow=read")
+        run_text(capsys, *advice)
         assert running.bucket("catalog")["tea"] == 3
         with pytest.raises(dynamo.AccessDenied):
             running.bucket("carts").put("42/note", 1)
