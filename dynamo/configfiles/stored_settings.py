@@ -41,7 +41,6 @@ def check_startable(settings: Settings) -> None:
     from dynamo.server.config import ConfigError
     from dynamo.storage import StoreError, StoreMismatch
     from dynamo.storage.engines import EngineMissing, choose_engine, engine_of
-    from dynamo.storage.offline import read_space
 
     if settings.durability == "memory":
         return
@@ -50,6 +49,8 @@ def check_startable(settings: Settings) -> None:
             refuse_inside_backup(settings.data_dir)
             choose_engine(settings.data_dir, settings.engine)
             if engine_of(settings.data_dir):
+                from dynamo.storage.offline import read_space  # unavailable on Windows
+
                 read_space(settings.data_dir, RING)  # checks the format
         except (BackupError, EngineMissing, StoreMismatch) as error:
             raise ConfigError(str(error)) from None

@@ -190,6 +190,8 @@ def use_keys(run: Any) -> None:
         *("watch -g g --count 2", "top", "top --by siblings", "bucket set x --r all"),
         *("bucket show x", "bucket list", "bucket list --all", "export", "export saved.jsonl"),
         *("import saved.jsonl --dry-run", "import saved.jsonl", "export -b default"),
+        *("scan --all-buckets", "put -b y ada:1 1"),
+        "bucket clear --all-buckets --prefix ada: --yes",
     ):
         run(line)
     run("put c 3", exits.CONFLICT)
@@ -223,7 +225,7 @@ def maintain(run: Any) -> None:
         *(f"secret {x} ring/cluster.secret" for x in ("install", "use --yes", "retire")),
         *("node compact n1", "node drain n1 --dry-run", "node drain n1"),
         *("node drain n1 --off", "keys new shop --allow read", "keys rotate shop", "keys list"),
-        "keys rotate shop --out third.key",
+        *("keys change shop --allow write", "keys rotate shop --out third.key"),
         *("keys revoke shop", "config show -c ring/n1.toml", "tasks --wait", "cluster plan"),
     ):
         run(line)
