@@ -709,3 +709,15 @@ def test_an_operation_that_never_ends_is_reported():
     history.oracle.begin(("c0", 1), "get", 100)
     history.oracle.nothing_open(5_000)
     assert history.numbers() == ["I13"]
+
+
+def test_a_further_round_keeps_the_doubt_about_what_a_named_put_replaced() -> None:
+    """The CONFLICT lists only the concurrent value, although its context covers all three."""
+    oracle = Oracle()
+    first, concurrent, unrelated = (oracle.begin_write(b"k", uid, 0, 1) for uid in "abc")
+    uncertain = oracle.begin_write(b"k", "d", first.bit, 2)
+    last = oracle.begin_write(b"k", "e", first.bit, 3)
+    oracle.name(last, uncertain)
+    oracle.further(last, concurrent.bit, ["b"], doubtful=False, flags=0)
+    written = first.bit | concurrent.bit | unrelated.bit
+    assert oracle.missing(b"k", written, oracle.seen(b"k", ["e"])) == [unrelated]

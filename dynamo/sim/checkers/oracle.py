@@ -321,6 +321,8 @@ class Oracle:
             history.perhaps |= covers ^ write.past
             covers &= write.past
         write.past = covers | write.named
+        for other in history.of(write.named):  # see `name`
+            history.perhaps |= other.past & ~write.past
 
     def name(self, write: Write, other: Write) -> None:
         """Record that a write replaces another by its id, as it would a second dot of a put.
