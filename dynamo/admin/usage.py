@@ -1,7 +1,6 @@
 """Collects bucket sizes and top keys from the nodes (see `core.admin.usage`).
 
-Sizes and top keys come from one synced replica of each partition, so they describe one copy of the
-data. Names come from all replicas.
+Each partition is read from one synced replica, so the results describe one copy of the data.
 """
 
 from __future__ import annotations

@@ -98,7 +98,7 @@ def _as_text(fields: Mapping[str, UserId]) -> dict[str, str]:
 
 
 def _readable(web: WebSession, stored: Stored, names: Iterable[str] | None = None) -> Data:
-    """Deserialize some or all fields. A session for which that fails logs nobody in."""
+    """Deserialize some or all fields. As in a request, a session is empty if that fails."""
     fields = stored.record.fields
     try:
         return web.deserialize({name: fields[name] for name in names or fields if name in fields})

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
-from dynamo.core.admin.usage import Usage, parse_match
+from dynamo.core.admin.usage import parse_match
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import ProcessInfo
 from dynamo.core.base.spaces import RING
@@ -141,9 +141,6 @@ class NodeParts:
     def _register_admin_requests(self, reclaimer: Reclaimer, disk_monitor: DiskMonitor) -> None:
         """These handlers depend on the node, so its constructor cannot take them."""
         node, server = self.node, self.server
-        usage = Usage(
-            node.cluster, self.store, node.replica, node.components.visibility, node.read_ahead
-        )
         node.components.inspection.disk = disk_monitor.report
         node.components.inspection.process = partial(_process_status, server)
         node.components.inspection.handlers |= {
@@ -153,9 +150,6 @@ class NodeParts:
             reports.SECRET: self.rotation.report,
         }
         node.components.inspection.queries |= {
-            "usage": usage.buckets,
-            "names": usage.names,
-            "top": usage.top,
             "hot": lambda match: server.hot_keys.report(parse_match(match), monotonic_ms()),
         }
         node.components.changes.handlers[reports.SET_SECRET] = self.rotation.change

@@ -71,3 +71,22 @@ def test_it_needs_read_access_to_all_buckets(bucket, missing):
     scan = m.Scan(1, 9, 0, 0, 0, b"", b"", 5, key_prefix=b"\x05carts")
     assert rights.missing_role(scan) == missing
     assert rights.missing_role(m.Status(1, 9, "top *056361727473 0000")) == missing
+
+
+@pytest.mark.thorough
+def test_a_prefix_is_modified_and_deleted_from_another_site():
+    with Ring(sites={"eu": 3, "us": 3}, partitions=8) as ring:
+        eu, us = ring.client(site="eu"), ring.client(site="us")
+        eu.bucket("carts").put_many({"4/a": 1, "4/b": 2, "42/a": 3}, ttl=600)
+        eu.bucket("visits").counter("4/n").increment()
+        eu.bucket("cache").put("4/old", 1, ttl=1)
+        ring.advance(2)
+        ring.wait_converged()
+        carts = us.bucket("carts")
+        carts.modify_many(["4/a", "42/a"], lambda n: n * 10, must_exist=True, sites="all")
+        assert 0 < eu.bucket("carts").ttl("42/a") < 600
+        assert us.delete_all("4/", all_buckets=True) == 3
+        ring.wait_converged()
+        assert [(x.bucket, x.key, x.value) for x in eu.scan(all_buckets=True)] == [
+            ("carts", "42/a", 30)
+        ]

@@ -120,3 +120,17 @@ def test_asgi_lists_and_revokes_with_either_client(is_asyncio):
     assert [x.id for x in asyncio.run(store.user_sessions(**ADA))] == [key]
     assert asyncio.run(store.revoke_user_sessions(**ADA)) == 1
     assert Request(kv, key) == {}
+
+
+def test_a_revocation_ends_the_sessions_of_both_sites():
+    with Ring(sites={"eu": 3, "us": 3}, partitions=8) as ring:
+        clients = eu, us = ring.client(site="eu"), ring.client(site="us")
+        own = [Request(kv).save(user="ada") for kv in clients]
+        other = Request(us).save(user="bob")
+        ring.wait_converged()
+        saving = Request(us, own[1])
+        assert revoke(eu, user="ada") == 2
+        saving.save(cart=["tea"])
+        ring.wait_converged()
+        assert [Request(kv, key) for kv in clients for key in own] == [{}] * 4
+        assert Request(eu, other) == {"user": "bob"}

@@ -45,6 +45,7 @@ from dynamo.core.admin.conflicts import count_conflicts
 from dynamo.core.admin.large_groups import large_groups
 from dynamo.core.admin.ringview import RingView
 from dynamo.core.admin.site_lag import SiteLag
+from dynamo.core.admin.usage import Usage
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
@@ -62,6 +63,7 @@ from dynamo.core.cluster.outliers import Outliers
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.requests import Operations
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.quorum.levels import quorum
@@ -125,9 +127,14 @@ class Inspection:
         self._build = context.process.build
         self.disk: Callable[[], reports.Disk | None] = lambda: None  # set by the server
         self.process: Callable[[], reports.ProcessStatus] = reports.ProcessStatus  # likewise
-        # Queries with an argument. They raise ValueError if it is malformed.
-        self.queries: dict[str, Callable[[str], object]] = {}
         name, store, cluster, replica = self._name, self._store, self._cluster, self._replica
+        usage = Usage(cluster, store, replica, context.component(Visibility), self._read_ahead)
+        # Queries with an argument. They raise ValueError if it is malformed.
+        self.queries: dict[str, Callable[[str], object]] = {
+            "usage": usage.buckets,
+            "names": usage.names,
+            "top": usage.top,
+        }
         self.handlers: dict[str, Callable[[], object]] = {
             "status": self.status,
             "roots": self.roots,

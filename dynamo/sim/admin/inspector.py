@@ -11,11 +11,14 @@ from typing import Any
 import msgspec
 
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.messages import Message
 from dynamo.core.base.spaces import HINTS, OBJECTS
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import LEFT
-from dynamo.core.values.records import CHECKSUM_BYTES
+from dynamo.core.values import dvv
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.hardware.network import Frame
@@ -75,6 +78,12 @@ class Inspector(AdminEndpoint):
             del self._pending[next(iter(self._pending))]
         self.send(node, [m.Status(self._req, TIMEOUT_MS, what)])
 
+    def ask_bucket_names(self, node: str) -> None:
+        """Request the first page of a node's bucket names."""
+        partitions = range(min(self._world.config.partitions, reports.USAGE_CURSORS_MAX))
+        cursors = ",".join(ring.partition_range(number)[0].hex() for number in partitions)
+        self.ask(node, f"{reports.BUCKET_NAMES}  {cursors}")
+
     def judge(self, keys: list[bytes]) -> None:
         """Check that the responses at rest match the disks (I5)."""
         for (name, what), response in self.answers.items():
@@ -89,6 +98,8 @@ class Inspector(AdminEndpoint):
                 self._compare(
                     name, "hints", len(response["hints"]), sum(1 for _ in disk.scan(HINTS))
                 )
+            elif what.startswith(reports.BUCKET_NAMES):
+                self._judge_bucket_names(name, response)
         for key in keys:
             storage_key = ring.storage_key(key, self._world.config.partitions)
             for name, host in self._world.hosts.items():
@@ -97,6 +108,20 @@ class Inspector(AdminEndpoint):
                     record = host.disk.peek(OBJECTS, storage_key) or b""
                     row = response["row"]["digest"] if response["row"] else ""
                     self._compare(name, f"row of {key!r}", row, record[:CHECKSUM_BYTES].hex())
+
+    def _judge_bucket_names(self, node: str, page: dict[str, Any]) -> None:
+        """Check that a page names the buckets of its finished partitions, and no empty bucket."""
+        stored, required = set(), set()
+        for storage_key, record in self._world.hosts[node].disk.scan(OBJECTS):
+            if not intact(storage_key, record):
+                continue
+            if values := dvv.values_of(dvv.decode(record[CHECKSUM_BYTES:])):
+                stored.add(bucket := ring.split_key(full_key_of(storage_key))[0].hex())
+                is_finished = page["cursors"].get(str(partition_of_storage_key(storage_key))) == ""
+                if is_finished and not any(value[dvv.EXPIRES_MS] for value in values):
+                    required.add(bucket)
+        named = page["buckets"].keys()
+        self._compare(node, "its buckets", sorted(named), sorted(required | named & stored))
 
     def _compare(self, node: str, what: str, response: object, expected: object) -> None:
         if response != expected:

@@ -167,7 +167,7 @@ def _corruption_exemption(world: World, key: bytes) -> Exemption | None:
 
 
 def _inspect(world: World, keys: list[bytes]) -> None:
-    """Query every node's status, and its view of the most frequently written key."""
+    """Query every node's status, its buckets, and its view of the most frequently written key."""
     operator = Inspector(world)
     busiest = sorted(keys, key=lambda key: -len(world.oracle.writes_of(key)))[:1]
     for _ in range(INSPECTIONS_MAX):
@@ -175,6 +175,7 @@ def _inspect(world: World, keys: list[bytes]) -> None:
         for name in world.running:
             for what in ("status", "hints", *(f"key {key.hex()}" for key in busiest)):
                 operator.ask(name, what)
+            operator.ask_bucket_names(name)
         world.run_until(world.now_ms + INSPECT_MS)
         if _rows(world) == before:
             break  # otherwise rows were purged or released while the responses were in flight
