@@ -115,10 +115,12 @@ class Inspector(AdminEndpoint):
         for storage_key, record in self._world.hosts[node].disk.scan(OBJECTS):
             if not intact(storage_key, record):
                 continue
-            if values := dvv.values_of(dvv.decode(record[CHECKSUM_BYTES:])):
+            values = dvv.values_of(dvv.decode(record[CHECKSUM_BYTES:]))
+            if puts := [value for value in values if not value[dvv.FLAGS] & dvv.TOMBSTONE]:
                 stored.add(bucket := ring.split_key(full_key_of(storage_key))[0].hex())
                 is_finished = page["cursors"].get(str(partition_of_storage_key(storage_key))) == ""
-                if is_finished and not any(value[dvv.EXPIRES_MS] for value in values):
+                # With last-write-wins, a concurrent delete or an expired value can hide the others.
+                if is_finished and puts == values and not any(x[dvv.EXPIRES_MS] for x in puts):
                     required.add(bucket)
         named = page["buckets"].keys()
         self._compare(node, "its buckets", sorted(named), sorted(required | named & stored))
