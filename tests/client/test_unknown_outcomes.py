@@ -189,6 +189,29 @@ def test_a_put_does_not_replace_a_timed_out_change_of_a_value_that_it_has_not_re
     assert any("theirs" in items for items in kv.read("k").siblings)
 
 
+def test_successive_puts_do_not_replace_a_timed_out_change_that_they_have_not_read():
+    """The context of such a put covers the dot of "theirs", which was superseded by then."""
+    with Ring(nodes=3, partitions=1) as ring:
+        kv, other = ring.client(), ring.client()
+        kv["k"] = ["first"]
+        assert kv["k"] == ["first"]
+        other["k"] = ["first", "theirs"]
+        newer = other.read("k")
+        ring.pause(primary := primary_of(ring))
+        with pytest.raises(dynamo.QuorumTimeout):
+            kv.put("k", [*newer.value, "timed out"], context=newer.context, w=3, timeout=0.9)
+        ring.advance(2)
+        ring.resume(primary)
+        ring.wait_converged()
+        ring.advance(10)  # until the client uses the primary again
+        for number in range(5):
+            kv["k"] = ["first", number]
+        assert sorted(other.read("k", r="all").siblings, key=len) == [
+            ["first", 4],
+            ["first", "theirs", "timed out"],
+        ]
+
+
 def test_a_timed_out_put_is_named_for_a_minute_and_then_once_more():
     kv = FakeClient()
     kv.time_out("k", applied=True, op="put")
