@@ -84,6 +84,11 @@ def rotate(log):
     log.touch()
 
 
+def replace_with_copy(log):
+    shutil.copy(log, f"{log}.copy")
+    os.replace(f"{log}.copy", log)
+
+
 def empty(log):
     os.truncate(log, 0)
 
@@ -123,7 +128,7 @@ def check_saved(path, mistake, is_appended, durability="fsync"):
 
 @on_each_engine
 @pytest.mark.parametrize("durability", ["fsync", "interval"])
-@pytest.mark.parametrize("mistake", [delete, rename, rotate])
+@pytest.mark.parametrize("mistake", [delete, rename, rotate, replace_with_copy])
 def test_the_writes_of_a_removed_log_survive_a_crash(path, mistake, durability):
     check_saved(path, mistake, True, durability)
 
