@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo.core.base.spaces import OBJECTS
 from dynamo.sim import Ring
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs.drill import PUT, Call, Drill
@@ -45,3 +46,21 @@ def test_a_disk_is_wiped_unless_it_has_the_last_copy_of_the_cluster_state(
         monkeypatch.setattr(drill, "_poll", lambda _: False)
         drill._inject_fault()
         assert (host.disk is disk) == is_last_copy
+
+
+@pytest.mark.parametrize("is_being_repaired", [False, True])
+def test_a_healthy_ring_may_lack_only_a_row_that_anti_entropy_has_just_sent(
+    is_being_repaired: bool,
+) -> None:
+    with Ring(nodes=2, partitions=1, exchange_ms=1_000_000) as ring:
+        drill, hosts = Drill(ring.world, LIMIT_MS), ring.world.hosts
+        drill._call({Call(PUT, "", 0): True})
+        ring.advance(1)
+        ((row, _),) = hosts["n2"].disk.scan(OBJECTS)
+        hosts["n2"].disk.delete(OBJECTS, row)
+        hosts["n2"].disk.commit()
+        hosts["n1"].node.stats["exchange_pushed"] += is_being_repaired
+        for polls in 1, 2:
+            drill._check_replicas(True, {})
+            violations = ring.world.oracle.violations
+            assert bool(violations) == (polls == 2 or not is_being_repaired)

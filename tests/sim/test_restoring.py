@@ -72,6 +72,20 @@ def test_a_restored_crdt_is_checked_after_a_drill_unless_it_wiped_all_replicas(
     assert set(bench.numbers()) == numbers
 
 
+@pytest.mark.parametrize(("holders", "numbers"), [(3, []), (1, ["I1"])])
+def test_a_removed_node_may_drop_the_part_of_a_row_that_it_has_restored(
+    holders: int, numbers: list[str]
+) -> None:
+    bench = Bench()
+    disk = bench.world.hosts[bench.other].disk
+    for at in range(holders):
+        bench.store(OTHER, at=at)
+    for clock in [OLD, OTHER], [OLD]:
+        disk.put(OBJECTS, SKEY, encode_record(SKEY, dvv.encode(clock)))
+        disk.commit()
+    assert bench.numbers() == numbers
+
+
 def test_an_offered_row_excuses_the_writes_whose_dots_it_covers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -291,8 +291,10 @@ class RowChecker(Checker):
             now = clock_of(after[CHECKSUM_BYTES:])
             why = why_regressed(mine, now)
             if why and not (
-                # Purged or quarantined, and written again within one step.
                 _quarantines(first, storage_key)
+                # A removed node has restored some of the row's values.
+                or self._handed_over(host, storage_key, [x for x in mine if x not in now])
+                # Purged, and written again within one step.
                 or (
                     not dvv.newly_superseded(now, mine) and self._collected(host, storage_key, mine)
                 )

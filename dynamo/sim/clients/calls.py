@@ -297,10 +297,20 @@ class ObservedCall(SimulatedBucket):
             if not is_own or other.key != op.key or other.status not in (OK, INFO):
                 oracle.accuse("I35", op.key, f"{write} replaces {other}, which was not read")
             elif other.status == INFO and is_known and not other.plain:
-                for unread in oracle.missing(op.key, other.past & ~other.named, write.past):
+                seen = write.past | self._replaced_elsewhere(op)
+                for unread in oracle.missing(op.key, other.past & ~other.named, seen):
                     text = f"{write} replaces {other}, but has not read {unread}"
                     oracle.accuse("I35", op.key, text)
             oracle.name(write, other)
+
+    def _replaced_elsewhere(self, op: Op) -> Seen:
+        """Return what the stored writes that a put does not name have replaced, and so contain."""
+        named = {self._client.world.uids[put_id] for put_id in op.params.replaces}
+        replaced = 0
+        for write in self._client.oracle.writes_of(op.key):
+            if write.kept and write.uid not in named:
+                replaced |= write.past
+        return replaced
 
     def _check_write_back_is_due(self, op: Op, write: Write) -> None:
         if (count := len(self.progress[op.key].values[op.context])) < WRITTEN_BACK_MIN:

@@ -71,6 +71,7 @@ class Drill:
         assert ring is not None, "a converged ring responds"
         self._ring = ring
         self._has_changed = False
+        self._pushed_rows = self._count_pushed_rows()
 
     def run(self) -> None:
         """Inject the faults, check the claims after each, and then recover."""
@@ -235,8 +236,14 @@ class Drill:
                 return True
         return False
 
+    def _count_pushed_rows(self) -> int:
+        return sum(x.node.stats["exchange_pushed"] for x in self._world.hosts.values() if x.node)
+
     def _check_replicas(self, is_healthy: bool, bounds: dict[tuple[str, str], int]) -> None:
         world = self._world
+        before, self._pushed_rows = self._pushed_rows, self._count_pushed_rows()
+        if self._pushed_rows > before:
+            is_healthy = False  # a walk ends when it has sent its rows, which are still in flight
         for at_ms, site, key in self._written if is_healthy or bounds else ():
             age_ms, row = world.now_ms - at_ms, storage_key(key, self._ring.partitions)
             partition = partition_of(key, self._ring.partitions)
