@@ -32,14 +32,13 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from dynamo.sim.checkers.oracle import Oracle, Violation
-from dynamo.sim.cluster.world import World
-from dynamo.sim.runs.simulation import Draw, Report, draw, run
-from dynamo.sim.runs.timeline import tell
-
 if TYPE_CHECKING:
+    from dynamo.sim.checkers.oracle import Oracle, Violation
+    from dynamo.sim.cluster.world import World
     from dynamo.sim.harness.ring import Ring
     from dynamo.sim.harness.seeding import seeds
+    from dynamo.sim.runs.simulation import Draw, Report, draw, run
+    from dynamo.sim.runs.timeline import tell
 
 # Layers from top to bottom. Each may import from those after it.
 PACKAGES = (
@@ -68,13 +67,21 @@ __all__ = [
     "tell",
 ]
 
-# Imported on first use, because the harness loads the whole client, which campaigns do not need.
-_HARNESS = {"Ring": "dynamo.sim.harness.ring", "seeds": "dynamo.sim.harness.seeding"}
+# Imported on first use: campaigns do not need the whole client, and `Ring` needs no checkers.
+_MODULES = {
+    "Ring": "harness.ring",
+    "seeds": "harness.seeding",
+    "Oracle": "checkers.oracle",
+    "Violation": "checkers.oracle",
+    "World": "cluster.world",
+    "tell": "runs.timeline",
+    **dict.fromkeys(("Draw", "Report", "draw", "run"), "runs.simulation"),
+}
 
 
 if not TYPE_CHECKING:  # type checkers must report unknown names
 
     def __getattr__(name: str) -> Any:
-        if name not in _HARNESS:
+        if name not in _MODULES:
             raise AttributeError(f"module 'dynamo.sim' has no attribute {name!r}")
-        return getattr(import_module(_HARNESS[name]), name)
+        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -14,7 +14,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.caller import Caller
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.hardware.machine import Disk
 from dynamo.sim.hardware.network import Network, NetworkConditions
 from tests.support.rings.simulated.config import CONFIG
@@ -38,7 +38,7 @@ class Bench:
 
     def __init__(self) -> None:
         network = Network(random.Random(1), NetworkConditions())
-        self.world = World(5, ["n1", "n2", "n3", "n4"], CONFIG, network, Oracle())
+        self.world = CheckedWorld(5, ["n1", "n2", "n3", "n4"], CONFIG, network, Oracle())
         for name in self.world.hosts:
             self.world.start(name)
         self.world.run_until(300)

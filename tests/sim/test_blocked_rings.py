@@ -10,7 +10,7 @@ import pytest
 from dynamo.core.cluster.items import OUT, REMOVED, DesiredStatus
 from dynamo.sim.admin.operators import Step, StepRunner
 from dynamo.sim.checkers.oracle import Oracle
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.hardware.network import Network, NetworkConditions
 from tests.support.rings.simulated.config import CONFIG
@@ -20,12 +20,12 @@ pytestmark = pytest.mark.thorough
 SLOW_TIMERS = {"probe_ms": 200, "suspicion_ms": 400, "exchange_ms": 2_000}
 
 
-def started_world(nodes: int, n: int) -> World:
+def started_world(nodes: int, n: int) -> CheckedWorld:
     config = replace(CONFIG, partitions=1, n=n, first_site="eu", **SLOW_TIMERS)
     names = [f"n{number + 1}" for number in range(nodes)]
     network = Network(random.Random(1), NetworkConditions())
     network.sites |= dict.fromkeys(names, "eu")
-    world = World(5, names, config, network, Oracle())
+    world = CheckedWorld(5, names, config, network, Oracle())
     world.judges = []
     for name in names:
         world.start(name)
@@ -33,14 +33,14 @@ def started_world(nodes: int, n: int) -> World:
     return world
 
 
-def set_status(world: World, via: str, name: str, status: int) -> None:
+def set_status(world: CheckedWorld, via: str, name: str, status: int) -> None:
     """Change a node's status on one node, as a commit does."""
     host = world.hosts[via]
     host.node.cluster.change(f"w/{name}", DesiredStatus(2, status, 1, 0))
     world.wants_turn(host)
 
 
-def remove_lost_nodes(world: World) -> None:
+def remove_lost_nodes(world: CheckedWorld) -> None:
     StepRunner(world, LossLimits(world), ()).remove_lost_nodes()
 
 

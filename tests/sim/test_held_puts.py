@@ -17,7 +17,7 @@ from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.calls import ObservedCall
 from dynamo.sim.clients.client_profiles import ClientProfile
 from dynamo.sim.clients.workload import Cancelled, SimClient
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.hardware.network import Network, NetworkConditions
 
 FIRST, HELD = b"\x03simfirst", b"\x03simheld"
@@ -39,7 +39,7 @@ def write(client):
 
 def violations(action):
     network = Network(random.Random(1), NetworkConditions())
-    world = World(1, ["n1", "n2", "n3"], Config(partitions=4), network, Oracle())
+    world = CheckedWorld(1, ["n1", "n2", "n3"], Config(partitions=4), network, Oracle())
     for name in world.hosts:
         world.start(name)
     world.run_until(1_000)

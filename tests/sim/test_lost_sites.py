@@ -14,7 +14,7 @@ from dynamo.core.cluster.ring import SWITCHED, full_key
 from dynamo.sim.admin import operators
 from dynamo.sim.admin.operators import StepRunner
 from dynamo.sim.checkers.disks import DotChecker
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.failures.limits import LossLimits
 
 pytestmark = pytest.mark.thorough
@@ -28,7 +28,7 @@ def two_sites(nodes: int = 2) -> dynamo.sim.Ring:
     return dynamo.sim.Ring(sites={"eu": nodes, "us": nodes}, rtt=0.004, partitions=1, **TIMERS)
 
 
-def commit(world: World, via: str, **change: object) -> None:
+def commit(world: CheckedWorld, via: str, **change: object) -> None:
     """Commit a change through one node, without waiting for it to spread."""
     world.command(via, "stage", change)
     world.command(via, "commit", {"plan": world.command(via, "plan", {})["plan"]})
@@ -44,7 +44,7 @@ def test_a_commit_that_never_left_a_lost_site_is_forgotten() -> None:
         ring.cut_off("us")
         commit(world, "n3", verb="join", node=joining, site="us")
         assert world.census.status(joining) == IN
-        assert LossLimits(world).lose_site("us")
+        assert LossLimits(world).lose_site("us", world.acks)
         assert [world.census.status(name) for name in ("n3", joining)] == [IN, OUT]
 
 

@@ -17,7 +17,7 @@ from dynamo.sim import Ring
 from dynamo.sim.checkers.disks import DotChecker
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.checkers.ownership import OwnershipChecker
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.hardware.network import Network, NetworkConditions
 from tests.support.rings.simulated.config import CONFIG
 
@@ -26,11 +26,13 @@ pytestmark = pytest.mark.thorough
 KEY = ring.full_key(b"sim", b"k")
 
 
-def numbers(world: World) -> list[str]:
+def numbers(world: CheckedWorld) -> list[str]:
     return [violation.number for violation in world.oracle.violations]
 
 
-def acknowledge(world: World, coordinator: str, holders: list[str], sites: int = 0) -> list[str]:
+def acknowledge(
+    world: CheckedWorld, coordinator: str, holders: list[str], sites: int = 0
+) -> list[str]:
     """Acknowledge a put at w="all" that only `holders` have, and return the violations."""
     world.judges = [DotChecker(world)]
     write, put_id = world.oracle.begin_write(KEY, "a1", 0, world.now_ms), bytes(16)
@@ -89,7 +91,7 @@ def test_only_a_clone_may_acknowledge_by_the_replicas_that_its_old_disk_lists(
         assert acknowledge(world, name, [name]) == expected
 
 
-def store(world: World, name: str, key: bytes, record: tuple) -> None:
+def store(world: CheckedWorld, name: str, key: bytes, record: tuple) -> None:
     world.hosts[name].disk.put(RING, key, msgspec.msgpack.encode(record))
     world.hosts[name].disk.commit()
 
@@ -102,7 +104,7 @@ def test_a_switch_may_be_lost_only_with_every_node_that_stored_it_or_voted_for_i
 ) -> None:
     network = Network(random.Random(1), NetworkConditions())
     network.sites = {"n1": "eu", "n2": "us", "n3": "ap", "n4": "ap", "n5": "ap"}
-    world = World(1, ["n1", "n2", "n3"], CONFIG, network, Oracle())
+    world = CheckedWorld(1, ["n1", "n2", "n3"], CONFIG, network, Oracle())
     world.judges = [OwnershipChecker(world)]
 
     owners = world.table.owners(0)
@@ -126,7 +128,7 @@ def test_a_switch_may_be_lost_if_only_a_minority_of_the_remaining_site_voted_for
     network = Network(random.Random(1), NetworkConditions())
     network.sites = {"n1": "eu", "n2": "us", "n3": "ap", "n4": "ap", "n5": "ap", "n6": "eu"}
     names = ["n1", "n2", "n3", "n4", "n5"]
-    world = World(1, names, dataclasses.replace(CONFIG, n=5), network, Oracle())
+    world = CheckedWorld(1, names, dataclasses.replace(CONFIG, n=5), network, Oracle())
     world.judges = [OwnershipChecker(world)]
     owners = world.table.owners(0)
     proposal = ring.proposal(1, ring.COPYING, owners, ("n6", *names[1:]))
@@ -147,7 +149,7 @@ def test_a_node_must_not_accept_a_put_long_after_its_timeout(
 ) -> None:
     network = Network(random.Random(1), NetworkConditions())
     config = dataclasses.replace(CONFIG, timeout_ms_max=10_000)
-    world = World(1, ["n1", "n2", "n3"], config, network, Oracle())
+    world = CheckedWorld(1, ["n1", "n2", "n3"], config, network, Oracle())
     put = m.Put(9, 1_000, KEY, 1, 0, m.BLIND, b"", bytes(16), 0, 0, 0, m.SLOPPY, 0, b"")
     world.watch_put("c0", world.oracle.begin_write(KEY, "a1", 0, world.now_ms), put)
     world.run_until(world.now_ms + delay_ms)
@@ -161,7 +163,7 @@ def test_only_a_departed_node_may_replace_its_own_removal_of_a_member_with_an_ol
 ) -> None:
     """In one step, it takes back its removal of n2, and then learns of the ring's."""
     network = Network(random.Random(1), NetworkConditions())
-    world = World(1, ["n1", "n2", "n3"], CONFIG, network, Oracle())
+    world = CheckedWorld(1, ["n1", "n2", "n3"], CONFIG, network, Oracle())
     world.start("n1")
     if has_departed:
         world.hosts["n1"].node.cluster.change("w/n1", DesiredStatus(2, REMOVED, 1, 0))

@@ -40,7 +40,7 @@ from dynamo.sim.checkers.convergence import only_copy
 from dynamo.sim.checkers.history import Violation
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.workload import Caller
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.failures.faults import KINDS, schedule
 from dynamo.sim.hardware.machine import AFTER_COMMIT, BEFORE_COMMIT, WHILE_SENDING
 from dynamo.sim.hardware.network import Network, NetworkConditions, across, one_way
@@ -267,7 +267,7 @@ class InFlightSimulatedRing:
 
     def __init__(self, **how: Any) -> None:
         network = Network(random.Random(1), NetworkConditions())
-        self.world = World(5, ["n1", "n2", "n3"], CONFIG, network, Oracle(), **how)
+        self.world = CheckedWorld(5, ["n1", "n2", "n3"], CONFIG, network, Oracle(), **how)
         self.client = Caller("c0", self.world, random.Random(2))
         for name in self.world.hosts:
             self.world.start(name)

@@ -579,3 +579,14 @@ def test_dynamo_seed_option_selects_one_seed(tmp_path: Path) -> None:
 def test_each_test_on_real_nodes_gets_its_own_bucket_and_a_healthy_ring(tmp_path: Path) -> None:
     pytest_run = of_a_user(tmp_path, OF_A_USER_WITH_NODES)
     assert "2 passed" in pytest_run, pytest_run
+
+
+def test_a_simulated_ring_loads_no_checker_of_disks_or_acknowledgements():
+    program = (
+        "import sys; from dynamo.sim import Ring\n"
+        "with Ring() as ring: ring.client()['k'] = 1; ring.wait_converged(); ring.story('k')\n"
+        "print(*sys.modules)"
+    )
+    modules = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
+    assert "dynamo.sim.cluster.world" in modules
+    assert not modules & {"dynamo.sim.checkers.disks", "dynamo.sim.checkers.acks"}

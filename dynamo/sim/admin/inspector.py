@@ -19,7 +19,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import LEFT
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.hardware.network import Frame
 
@@ -31,7 +31,7 @@ PENDING_MAX = 256
 class AdminEndpoint:
     """An endpoint that sends admin requests without blocking on them."""
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: CheckedWorld, name: str) -> None:
         self.name = name
         self._world = world
         self._outgoing: list[tuple[str, list[Message]]] = []
@@ -65,7 +65,7 @@ class AdminEndpoint:
 class Inspector(AdminEndpoint):
     """The endpoint that queries status. A world has at most one."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: CheckedWorld) -> None:
         super().__init__(world, NAME)
         self.answers: dict[tuple[str, str], dict[str, Any]] = {}  # latest by (node, query)
         self._pending: dict[int, tuple[str, str]] = {}
@@ -142,7 +142,7 @@ class Inspector(AdminEndpoint):
                 self._world.mark(f"asked about {query.split()[0]}")
 
 
-def inspector_of(world: World) -> Inspector:
+def inspector_of(world: CheckedWorld) -> Inspector:
     """Return the world's inspector, creating it if necessary."""
     endpoint = world.clients.get(NAME)
     return endpoint if isinstance(endpoint, Inspector) else Inspector(world)

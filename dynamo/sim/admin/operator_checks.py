@@ -19,8 +19,8 @@ from dynamo.core.cluster.items import IN
 from dynamo.core.cluster.ring import full_key
 from dynamo.core.values import crdt
 from dynamo.sim.admin.inspector import AdminEndpoint
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.cluster.global_view import ADMIN_NAME, placeholder_key
-from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Frame
 
 TIMEOUT_MS = 1_000
@@ -148,7 +148,7 @@ REQUESTS: tuple[tuple[Message, str, str], ...] = (  # request, admin key, node k
 class AdminChecks(AdminEndpoint):
     """Sends these requests to one node and checks each response against the expected outcome."""
 
-    def __init__(self, world: World, node: str) -> None:
+    def __init__(self, world: CheckedWorld, node: str) -> None:
         super().__init__(world, ADMIN_NAME)
         self.node = node
         self._founder = world.census.founders[0].name
@@ -243,7 +243,7 @@ class AdminChecks(AdminEndpoint):
             self.send(self.node, [self._request(request, ok) for request in batch])
 
 
-def run_admin_checks(world: World, wait_ms: int) -> None:
+def run_admin_checks(world: CheckedWorld, wait_ms: int) -> None:
     """Run the admin checks against one node of a converged ring."""
     members = [name for name in world.running if world.census.status(name) == IN]
     if not members:

@@ -40,7 +40,7 @@ from dynamo.core.cluster.items import FORCED, IN, LEFT, OUT, REMOVED
 from dynamo.core.quorum.levels import move_quorum_size, quorum, sync_quorum_size
 from dynamo.sim.admin.inspector import inspector_of
 from dynamo.sim.checkers.convergence import is_synced
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.hardware.network import Frame, across
@@ -78,7 +78,7 @@ def needs_force(config: Config, n: int) -> bool:
 class Operator:
     """One operator, executing one step."""
 
-    def __init__(self, world: World, step: Step, number: int) -> None:
+    def __init__(self, world: CheckedWorld, step: Step, number: int) -> None:
         self.name = f"op{number}"
         self.task = ""  # id of the committed change; "" until then
         self._world = world
@@ -205,7 +205,7 @@ class Operator:
 class StepRunner:
     """Executes the steps of a scenario."""
 
-    def __init__(self, world: World, limits: LossLimits, steps: tuple[Step, ...]) -> None:
+    def __init__(self, world: CheckedWorld, limits: LossLimits, steps: tuple[Step, ...]) -> None:
         self._world = world
         self._limits = limits
         self.operators: list[Operator] = []
@@ -427,7 +427,7 @@ class StepRunner:
 
     def _destroy(self, step: Step) -> bool:
         world = self._world
-        if not self._limits.lose_site(step.site):
+        if not self._limits.lose_site(step.site, self._world.acks):
             return False
         for name in world.network.in_site(step.site, world.hosts):
             world.destroy_host(name)
@@ -435,7 +435,7 @@ class StepRunner:
 
     def _wipe(self, step: Step) -> bool:
         world = self._world
-        if self._limits.lose_site(step.site):
+        if self._limits.lose_site(step.site, self._world.acks):
             world.mark("site wiped")
             names = tuple(world.network.in_site(step.site, world.hosts))
             for name in names:
@@ -449,7 +449,7 @@ class StepRunner:
     def _isolate_site(self, step: Step) -> bool:
         """Cut a site off. Each of its restarts begins sweeps that cannot complete."""
         world = self._world
-        if not self._limits.lose_site(step.site):
+        if not self._limits.lose_site(step.site, self._world.acks):
             return False
         names = tuple(world.network.in_site(step.site, world.hosts))
         world.oracle.isolated_sites.add(step.site)

@@ -33,9 +33,10 @@ from dynamo.core.values import dvv
 from dynamo.core.values.context import peek
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.core.values.touches import ACTOR_PREFIX
-from dynamo.sim.checkers.disks import DotChecker, clock_of
+from dynamo.sim.checkers.disks import DotChecker
 from dynamo.sim.checkers.history import Acknowledged
 from dynamo.sim.checkers.oracle import OK, Write
+from dynamo.sim.checkers.stored_rows import clock_of
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Disk, Host
 

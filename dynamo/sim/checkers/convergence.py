@@ -13,11 +13,11 @@ from dynamo.core.base.messages import Site
 from dynamo.core.cluster.items import IN, LEAVING, LEFT
 from dynamo.core.values import dvv
 from dynamo.sim.checkers.released_values import unreleased_value
-from dynamo.sim.checkers.world_view import WorldView
+from dynamo.sim.checkers.world_view import WorldState
 from dynamo.sim.hardware.machine import Host
 
 
-def unsettled(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
+def unsettled(world: WorldState, names: Sequence[str]) -> tuple[str, str]:
     """Return the invariant id and reason why these nodes are not at rest, or ("", "")."""
     for name in filter(world.census.inside, names):
         if (disk := world.hosts[name].disk).is_filled:
@@ -43,7 +43,7 @@ def unsettled(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
     return _remaining_tombstone(world, names) if world.buries else ("", "")
 
 
-def _remaining_tombstone(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
+def _remaining_tombstone(world: WorldState, names: Sequence[str]) -> tuple[str, str]:
     """Report any remaining key that has only tombstones."""
     for name in filter(lambda name: world.census.status(name) < LEFT, names):
         node = world.hosts[name].node
@@ -62,7 +62,7 @@ def _remaining_tombstone(world: WorldView, names: Sequence[str]) -> tuple[str, s
     return "", ""
 
 
-def _unfinished_change(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
+def _unfinished_change(world: WorldState, names: Sequence[str]) -> tuple[str, str]:
     """Report an unfinished ring change, or nodes that disagree on the cluster state.
 
     This is skipped for a part of the ring, which cannot finish a change alone.
@@ -99,7 +99,7 @@ def _unfinished_change(world: WorldView, names: Sequence[str]) -> tuple[str, str
     return _wrong_replica_count(world, cluster.site_list())
 
 
-def _wrong_replica_count(world: WorldView, sites: list[Site]) -> tuple[str, str]:
+def _wrong_replica_count(world: WorldState, sites: list[Site]) -> tuple[str, str]:
     """Report a partition whose replicas in a site differ in number from the site's N."""
     members = [name for name in world.running if world.census.status(name) == IN]
     for site in sites:
@@ -110,7 +110,7 @@ def _wrong_replica_count(world: WorldView, sites: list[Site]) -> tuple[str, str]
     return "", ""
 
 
-def _unsettled_node(world: WorldView, host: Host, names: Sequence[str]) -> tuple[str, str]:
+def _unsettled_node(world: WorldState, host: Host, names: Sequence[str]) -> tuple[str, str]:
     node, name = host.node, host.name
     if node is None:
         return "I5", f"{name} is down"

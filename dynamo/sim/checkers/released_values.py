@@ -16,7 +16,7 @@ from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
 from dynamo.core.values.touches import is_extension
 from dynamo.sim.checkers.checker import Changes, Checker, Drafts
 from dynamo.sim.checkers.exemptions import Exemption
-from dynamo.sim.checkers.world_view import WorldView
+from dynamo.sim.checkers.world_view import WorldState, WorldView
 from dynamo.sim.hardware.machine import Host
 
 
@@ -93,7 +93,7 @@ class ReleaseChecker(Checker):
             world.marks["released during an outage"] = 1
 
 
-def unreleased_value(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
+def unreleased_value(world: WorldState, names: Sequence[str]) -> tuple[str, str]:
     """Report an expired value that one of these running nodes has not released."""
     for name in names:
         host = world.hosts[name]

@@ -19,9 +19,9 @@ from dynamo.core.rows.identity import PREFIX_BYTES
 from dynamo.core.values.context import peek
 from dynamo.core.values.dvv import Context as Versions
 from dynamo.core.values.dvv import counter
-from dynamo.sim.checkers.disks import clock_of
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import OK
+from dynamo.sim.checkers.stored_rows import clock_of
 from dynamo.sim.clients.basic_calls import get, put
 from dynamo.sim.clients.call_contexts import STRICT, StrictReadCalls, elements
 from dynamo.sim.clients.calls import ObservedCall

@@ -34,7 +34,7 @@ from dynamo.sim.clients.caller import Caller
 from dynamo.sim.clients.client_profiles import ClientProfile
 from dynamo.sim.clients.groups import HEADS, NUMBERS
 from dynamo.sim.clients.process import Process
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.hardware.network import Frame
 
 TIMEOUT_MS = 200
@@ -64,7 +64,9 @@ class Delivered(NamedTuple):
 class WatchClient(Caller):
     """A client with one watch, which it consumes at varying speed and sometimes cancels."""
 
-    def __init__(self, number: int, world: World) -> None:
+    world: CheckedWorld
+
+    def __init__(self, number: int, world: CheckedWorld) -> None:
         rng = random.Random(f"{world.seed}/watcher/{number}")
         sites = list(dict.fromkeys(map(world.network.site_of, world.hosts)))
         super().__init__(f"w{number}", world, rng, site=sites[number % len(sites)])
@@ -179,7 +181,7 @@ class WatchClient(Caller):
 class WatchClients:
     """All watches of one run."""
 
-    def __init__(self, world: World, count: int, load_ms: int, is_faultless: bool) -> None:
+    def __init__(self, world: CheckedWorld, count: int, load_ms: int, is_faultless: bool) -> None:
         self._world = world
         self._is_faultless = is_faultless
         self._all = [WatchClient(number, world) for number in range(count)]

@@ -37,7 +37,7 @@ from dynamo.sim.checkers.oracle import uid_of
 from dynamo.sim.clients.caller import Caller, Ended
 from dynamo.sim.clients.client_profiles import OWN_LEVELS, ClientProfile, Levels, strict, vary
 from dynamo.sim.clients.process import Process
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.hardware.network import Frame
 
@@ -112,8 +112,15 @@ class LoadPacer:
 class SimClient(Caller):
     """One application: chooses actions, tracks contexts and reports to the oracle."""
 
+    world: CheckedWorld
+
     def __init__(
-        self, name: str, profile: ClientProfile, world: World, rng: random.Random, until_ms: int
+        self,
+        name: str,
+        profile: ClientProfile,
+        world: CheckedWorld,
+        rng: random.Random,
+        until_ms: int,
     ) -> None:
         super().__init__(name, world, rng, profile.via, profile.site)
         self.profile = profile

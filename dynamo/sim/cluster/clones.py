@@ -22,9 +22,9 @@ from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.node import Node
 from dynamo.sim.checkers.checker import split_drafts
-from dynamo.sim.checkers.disks import held_by
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import UNSENT
+from dynamo.sim.checkers.stored_rows import held_by
 from dynamo.sim.cluster.world_control import WorldControl
 from dynamo.sim.hardware.machine import Change, Disk, Host, Snapshot
 from dynamo.sim.hardware.network import across
@@ -126,7 +126,7 @@ class Clones:
         page = cast(reports.AsidePage, node.components.quarantined_keys.page(""))
         listed = {row["key"] for row in page["rows"]}
         world.mark("keys that only a clone had", len(listed))
-        for write in world.acks.only_on(host.disk):
+        for write in world.writes_only_on(host.disk):
             if write.key.hex() not in listed and not world.oracle.may_have_expired(write):
                 text = f"{write} exists only on the disk of {host.name}, which does not list it"
                 # It may have been copied with the disk or replicated, and then lost with its site.

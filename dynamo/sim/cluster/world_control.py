@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from dynamo.sim.checkers.acks import AckChecker
 from dynamo.sim.checkers.checker import Checker
-from dynamo.sim.checkers.world_view import WorldView
-from dynamo.sim.hardware.machine import Host
+from dynamo.sim.checkers.history import Write
+from dynamo.sim.checkers.world_view import WorldState
+from dynamo.sim.hardware.machine import Disk, Host
 from dynamo.sim.hardware.network import Delivery
 
 
-class WorldControl(WorldView, Protocol):
+class WorldControl(WorldState, Protocol):
     """See `world.World`, which documents each member."""
 
     seed: int
@@ -20,9 +20,8 @@ class WorldControl(WorldView, Protocol):
     log: list[tuple[Any, ...]]
 
     @property
-    def acks(self) -> AckChecker: ...
-    @property
     def judges(self) -> Sequence[Checker]: ...
+    def writes_only_on(self, disk: Disk) -> list[Write]: ...
     def at(self, at_ms: int, call: Callable[..., None], *args: Any) -> None: ...
     def at_home(self, name: str) -> Host | None: ...
     def start(self, name: str) -> None: ...

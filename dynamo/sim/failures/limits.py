@@ -31,6 +31,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.checkers.convergence import only_copy
 from dynamo.sim.checkers.history import OK
+from dynamo.sim.checkers.world_view import AckLog
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Disk, Snapshot
 
@@ -93,7 +94,7 @@ class LossLimits:
         lists = (names for ownership in world.table.ownerships for names in ownership.write_sets)
         return min(len(world.network.in_site(site, names)) for names in lists)
 
-    def lose_site(self, site: str) -> bool:
+    def lose_site(self, site: str, acks: AckLog) -> bool:
         """Return whether a site may lose all its disks. If so, excuse its unsent writes.
 
         Another site must be complete and never lost. A write was sent if a quorum there has it.
@@ -112,10 +113,10 @@ class LossLimits:
                 continue
             replicas = world.table.owners(partition_of(write.key, world.config.partitions))
             lists = [network.in_site(other, replicas) for other in others]
-            if all(len(world.acks.holders(write, x)) < quorum(len(x)) for x in lists):
+            if all(len(acks.holders(write, x)) < quorum(len(x)) for x in lists):
                 world.oracle.note_unsent(write)
                 world.mark("write lost with its site")
-                if world.acks.holders(write, network.in_site(site, world.hosts)):
+                if acks.holders(write, network.in_site(site, world.hosts)):
                     world.oracle.on_lost_sites.add(write.uid)
         self._lost.update(dict.fromkeys(network.in_site(site, world.hosts)))
         remaining = [x for x in world.hosts.values() if network.site_of(x.name) != site]

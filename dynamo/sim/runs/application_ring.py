@@ -346,7 +346,6 @@ class SimulatedCluster:
         if len(self.nodes) == 2:  # a difference between two clocks would extend every TTL
             one, other = self.world.hosts.values()
             other.set_wall(one.wall_ms)
-        self.world.judges = []  # the application is under test, not the nodes
         self.world.logging = True
         self._nemesis = Nemesis(self.world, False, w=0)
 

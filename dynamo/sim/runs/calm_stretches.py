@@ -17,7 +17,7 @@ from dynamo.sim.checkers.availability import has_tiny_tables
 from dynamo.sim.clients.bursts import any_burst
 from dynamo.sim.clients.client_profiles import ClientProfile
 from dynamo.sim.clients.workload import SimClient
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.failures.faults import (
     BATCH_FAULTS,
     BEFORE_BATCH,
@@ -73,7 +73,9 @@ def _stretch(rng: random.Random, kind: str) -> Stretch:
 class CalmStretches:
     """Runs the stretches of a scenario, with one client in each site."""
 
-    def __init__(self, scenario: Draw, world: World, nemesis: Nemesis, changes: StepRunner) -> None:
+    def __init__(
+        self, scenario: Draw, world: CheckedWorld, nemesis: Nemesis, changes: StepRunner
+    ) -> None:
         self._stretches = scenario.stretches
         self._world = world
         self._nemesis = nemesis

@@ -14,18 +14,18 @@ from functools import reduce
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, CORRUPT
 from dynamo.core.values import dvv
-from dynamo.sim.checkers.disks import clock_of
 from dynamo.sim.checkers.history import OK
+from dynamo.sim.checkers.stored_rows import clock_of
 from dynamo.sim.clients.caching import TTLS_MS, VALUE_BYTES, new_key, put_large
 from dynamo.sim.clients.workload import ClientProfile, Lane, Levels, SimClient
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 
 ROW_BYTES = 400  # a key's row and hint without their payloads, with index entries and put ids
 SPARE_BYTES = 2 * VALUE_BYTES  # for the cluster state, and for one more value
 RETRY_MS = 200
 
 
-def fit_live_data(world: World) -> None:
+def fit_live_data(world: CheckedWorld) -> None:
     """Enlarge each finite disk that is too small for the live data of the ring."""
     disks = [host.disk for host in world.hosts.values()]
     if not any(disk.size_bytes for disk in disks):
@@ -38,7 +38,7 @@ def fit_live_data(world: World) -> None:
             world.marks["disk enlarged for live data"] = 1
 
 
-def _live_bytes(world: World) -> int:
+def _live_bytes(world: CheckedWorld) -> int:
     """Return the size of a row and a hint of each key, without what is deleted or expires soon."""
     members = [host for name, host in world.hosts.items() if world.census.inside(name)]
     members = [host for host in members if not host.is_destroyed]
@@ -52,7 +52,7 @@ def _live_bytes(world: World) -> int:
     return size
 
 
-def check_puts(world: World, limit_ms: int) -> None:
+def check_puts(world: CheckedWorld, limit_ms: int) -> None:
     """Check that each member of a converged ring stores a large value within `limit_ms`."""
     sites = [world.network.site_of(name) for name in world.census.owners]
     members = [name for name in world.running if world.census.inside(name)]
@@ -61,7 +61,7 @@ def check_puts(world: World, limit_ms: int) -> None:
             _check_put(world, name, world.now_ms + limit_ms)
 
 
-def _check_put(world: World, node: str, until_ms: int) -> None:
+def _check_put(world: CheckedWorld, node: str, until_ms: int) -> None:
     site = world.network.site_of(node)
     profile = ClientProfile({}, timeout_ms=1_000, pinned=node, acts=1, site=site)
     rng = random.Random(f"{world.seed}/space/{node}")

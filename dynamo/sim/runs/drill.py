@@ -41,7 +41,7 @@ from dynamo.core.cluster.ring import full_key, partition_of, storage_key
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.availability import has_tiny_tables, settle_ms
 from dynamo.sim.clients.caller import Caller
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.hardware.network import across
 
 FAULTS_MAX = 3
@@ -62,7 +62,7 @@ class Call(NamedTuple):
 class Drill:
     """One drill on a converged world. A recovery may take `limit_ms`."""
 
-    def __init__(self, world: World, limit_ms: int) -> None:
+    def __init__(self, world: CheckedWorld, limit_ms: int) -> None:
         self._world, self._limit_ms = world, limit_ms
         self._rng = random.Random(f"{world.seed}/drill")
         self._numbers = count()
@@ -311,7 +311,7 @@ class Drill:
         return Op(m.Put, key, deadline_ms, PutParams(flags=flags, payload=b"drill"))
 
 
-def submit(world: World, rng: random.Random, ops: list[tuple[str, Op]]) -> None:
+def submit(world: CheckedWorld, rng: random.Random, ops: list[tuple[str, Op]]) -> None:
     """Run operations, each in a client of its site, until all have ended."""
     for site, op in ops:
         name = f"drill-{site}"

@@ -9,13 +9,13 @@ from __future__ import annotations
 import random
 
 from dynamo.sim.checkers.availability import settle_ms
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 
 CRASHES_MAX = 4
 STEP_MS_MAX = 80  # less than a node needs to find its peers and sync
 
 
-def interrupt_first_start(world: World) -> None:
+def interrupt_first_start(world: CheckedWorld) -> None:
     """Give permits to some initial members, and start and crash all of them in a random order."""
     rng, names = random.Random(f"{world.seed}/first start"), list(world.hosts)
     world.census.permits = set(rng.sample(names, rng.randint(1, len(names))))
@@ -30,7 +30,7 @@ def interrupt_first_start(world: World) -> None:
     world.mark("first start interrupted")
 
 
-def restart_unmounted(world: World) -> None:
+def restart_unmounted(world: CheckedWorld) -> None:
     """Run every node of a converged ring on an empty disk, and then on its own again."""
     names, judges = list(world.running), world.judges
     disks = {name: world.hosts[name].disk for name in names}

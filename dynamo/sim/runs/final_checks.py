@@ -25,13 +25,13 @@ from dynamo.sim.admin.inspector import Inspector
 from dynamo.sim.admin.operator_checks import run_admin_checks
 from dynamo.sim.checkers import crdts, edits, lww, sequences
 from dynamo.sim.checkers.availability import CLOCK_RECOVERY_MS
-from dynamo.sim.checkers.disks import clock_of
 from dynamo.sim.checkers.exemptions import Exemption
+from dynamo.sim.checkers.stored_rows import clock_of
 from dynamo.sim.clients.actions import SET_PREFIX
 from dynamo.sim.clients.call_contexts import elements
 from dynamo.sim.clients.caller import FinalReader
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.hardware.machine import Host
 from dynamo.sim.runs.listings import check_listings
 from dynamo.sim.runs.restoring import excuse_offered_writes, excuse_resent_puts
@@ -47,7 +47,7 @@ CLOCKS_OFF_MS = 200  # peer clock readings are stale by the response latency
 
 type _Judge = crdts.CrdtChecker | lww.LwwChecker | edits.EditChecker | sequences.SequenceChecker
 # The buckets whose values the oracle does not check.
-OWN_CHECKERS: dict[bytes, Callable[[World], _Judge]] = {
+OWN_CHECKERS: dict[bytes, Callable[[CheckedWorld], _Judge]] = {
     crdts.PREFIX: crdts.crdt_checker,
     lww.PREFIX: lww.lww_checker,
     edits.PREFIX: edits.edit_checker,
@@ -57,7 +57,7 @@ OWN_CHECKERS: dict[bytes, Callable[[World], _Judge]] = {
 Rows = dict[str, dict[bytes, bytes]]  # host -> storage key -> record
 
 
-def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) -> None:
+def check_all(world: CheckedWorld, rest: Callable[[], object], read_ms: int = READ_MS) -> None:
     """Run the final checks on a converged world.
 
     Reads can uncover corruption, so `rest` waits for convergence again afterwards. Reads of all
@@ -102,7 +102,7 @@ def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) 
     run_admin_checks(world, INSPECT_MS)
 
 
-def _expiry_test(world: World, rows: Rows) -> Callable[[bytes], bool]:
+def _expiry_test(world: CheckedWorld, rows: Rows) -> Callable[[bytes], bool]:
     """Return a function for whether any value of a key has expired since now, on any node.
 
     The ring time can also go back past an expiry, if a node leaves and only two clocks remain.
@@ -122,7 +122,7 @@ def _expiry_test(world: World, rows: Rows) -> Callable[[bytes], bool]:
     return has_expired
 
 
-def _check_clocks(world: World) -> None:
+def _check_clocks(world: CheckedWorld) -> None:
     """Check that all nodes have the same ring time, the median of their wall clocks (L3)."""
     hosts = [
         host
@@ -139,7 +139,7 @@ def _check_clocks(world: World) -> None:
             world.oracle.accuse("L3", b"", f"the ring time of {host.name} is {off_ms} ms off")
 
 
-def _ring_times(world: World, at_ms: int) -> dict[str, int]:
+def _ring_times(world: CheckedWorld, at_ms: int) -> dict[str, int]:
     return {
         name: _ring_time(host, at_ms) for name, host in world.hosts.items() if host.node is not None
     }
@@ -150,7 +150,7 @@ def _ring_time(host: Host, at_ms: int) -> int:
     return host.node.detector.clocks.at(host.clock(at_ms), at_ms + host.wall_ms)
 
 
-def _corruption_exemption(world: World, key: bytes) -> Exemption | None:
+def _corruption_exemption(world: CheckedWorld, key: bytes) -> Exemption | None:
     """Return why no read can return a key whose only row on any member is corrupt, or None.
 
     The row checks decide whether that loss was allowed.
@@ -166,7 +166,7 @@ def _corruption_exemption(world: World, key: bytes) -> Exemption | None:
     return Exemption.ONLY_ON_REMOVED_NODES.when(not any(name in members for name in holders))
 
 
-def _inspect(world: World, keys: list[bytes]) -> None:
+def _inspect(world: CheckedWorld, keys: list[bytes]) -> None:
     """Query every node's status, its buckets, and its view of the most frequently written key."""
     operator = Inspector(world)
     busiest = sorted(keys, key=lambda key: -len(world.oracle.writes_of(key)))[:1]
@@ -182,11 +182,11 @@ def _inspect(world: World, keys: list[bytes]) -> None:
     operator.judge(busiest)
 
 
-def _rows(world: World) -> list[list[tuple[bytes, bytes]]]:
+def _rows(world: CheckedWorld) -> list[list[tuple[bytes, bytes]]]:
     return [list(host.disk.scan(OBJECTS)) for host in world.hosts.values()]
 
 
-def _drain(world: World) -> None:
+def _drain(world: CheckedWorld) -> None:
     """Wait for traffic between nodes to finish, including retries of lost pages and hints.
 
     Pages from a node whose clock was frozen are dropped and resent until its peers adjust.
@@ -196,7 +196,7 @@ def _drain(world: World) -> None:
         world.run_until(world.now_ms + 50)
 
 
-def _read(world: World, keys: list[bytes], read_ms: int) -> list[FinalReader]:
+def _read(world: CheckedWorld, keys: list[bytes], read_ms: int) -> list[FinalReader]:
     rng = random.Random(f"{world.seed}/readers")
     members = [name for name in world.running if world.census.inside(name)]
     sites = dict.fromkeys(map(world.network.site_of, world.census.owners))  # except retired ones
@@ -217,7 +217,7 @@ def _read(world: World, keys: list[bytes], read_ms: int) -> list[FinalReader]:
 
 
 def _check_key(
-    world: World,
+    world: CheckedWorld,
     key: bytes,
     readers: list[FinalReader],
     rows: Rows,
@@ -274,7 +274,7 @@ def _check_key(
         oracle.set_read(key, set_elements, world.now_ms + 1, world.now_ms)
 
 
-def _superseded_ids(world: World, replicas: tuple[str, ...]) -> dict[bytes, None]:
+def _superseded_ids(world: CheckedWorld, replicas: tuple[str, ...]) -> dict[bytes, None]:
     """Return the superseded put ids that any of these replicas remembers."""
     nodes = [world.hosts[name].node for name in replicas]
     return {
@@ -283,7 +283,7 @@ def _superseded_ids(world: World, replicas: tuple[str, ...]) -> dict[bytes, None
 
 
 def _check_expiry(
-    world: World, key: bytes, uids: list[str], ends: dict[str, int], node: str, ring_ms: int
+    world: CheckedWorld, key: bytes, uids: list[str], ends: dict[str, int], node: str, ring_ms: int
 ) -> None:
     for uid in uids:
         if 0 < ends.get(uid, 0) <= ring_ms:
@@ -292,7 +292,7 @@ def _check_expiry(
             )
 
 
-def _check_rows(world: World, rows: Rows) -> None:
+def _check_rows(world: CheckedWorld, rows: Rows) -> None:
     oracle = world.oracle
     known = dict.fromkeys(oracle.keys())
     strays: dict[str, list[bytes]] = {}

@@ -25,7 +25,7 @@ from dynamo.sim.clients.call_contexts import SimulatedCalls
 from dynamo.sim.clients.caller import Caller, FinalReader
 from dynamo.sim.clients.client_profiles import ClientProfile
 from dynamo.sim.clients.process import Process
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 
 TIMEOUT_MS = 900
 ATTEMPTS = 3
@@ -59,7 +59,7 @@ class _NoCodec(ValueCoder):
 class Lister(Caller):
     """Runs scans and range reads to their end."""
 
-    def __init__(self, world: World, site: str) -> None:
+    def __init__(self, world: CheckedWorld, site: str) -> None:
         rng = random.Random(f"{world.seed}/lister")
         super().__init__("lister", world, rng, site=site)
         options = Options(timeout_ms=TIMEOUT_MS)
@@ -109,7 +109,7 @@ class Lister(Caller):
 
 
 def check_listings(
-    world: World, readers: list[FinalReader], may_have_expired: Callable[[bytes], bool]
+    world: CheckedWorld, readers: list[FinalReader], may_have_expired: Callable[[bytes], bool]
 ) -> None:
     """Compare listings with the results of `readers`, all of whose reads have succeeded.
 

@@ -33,7 +33,7 @@ from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import FAIL, INFO
 from dynamo.sim.clients.actions import choose
 from dynamo.sim.clients.workload import ClientProfile, SimClient
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.hardware.network import across, one_way
 from dynamo.sim.runs.scenario import Draw
 
@@ -45,7 +45,7 @@ ACTIONS = 8  # actions sent to each node of the core
 class LivenessPhase:
     """Breaks some hosts for the liveness phase and checks the others."""
 
-    def __init__(self, scenario: Draw, world: World) -> None:
+    def __init__(self, scenario: Draw, world: CheckedWorld) -> None:
         self._scenario = scenario
         self._world = world
         self._stopped = False

@@ -24,7 +24,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster.ring import full_key, partition_of, partition_range, storage_key
 from dynamo.sim.checkers.availability import settle_ms
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.runs.drill import CALL_MS, submit
 
 POLL_MS = 50
@@ -34,7 +34,7 @@ INTACT_CHANCE = 0.3
 class LossDrill:
     """One lost table in a healed world. Each wait may take `limit_ms`."""
 
-    def __init__(self, world: World, limit_ms: int) -> None:
+    def __init__(self, world: CheckedWorld, limit_ms: int) -> None:
         self._world, self._limit_ms = world, limit_ms
         self._rng = random.Random(f"{world.seed}/loss")
         partitions = world.config.partitions

@@ -23,7 +23,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster.ring import full_key, partition_of, storage_key
 from dynamo.sim.checkers.availability import settle_ms
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.runs.drill import CALL_MS, submit
 
 PARTITIONS_MAX = 6
@@ -43,7 +43,7 @@ class _Pair(NamedTuple):
 class RestoreDrill:
     """One restore of a healed world. Each wait may take `limit_ms`."""
 
-    def __init__(self, world: World, limit_ms: int) -> None:
+    def __init__(self, world: CheckedWorld, limit_ms: int) -> None:
         self._world, self._limit_ms = world, limit_ms
         self._rng = random.Random(f"{world.seed}/restore")
         self._numbers = count()

@@ -25,10 +25,11 @@ from dynamo.core.values import dvv
 from dynamo.core.values.visible import visible_values
 from dynamo.sim.admin.inspector import AdminEndpoint
 from dynamo.sim.checkers import crdts
-from dynamo.sim.checkers.disks import DotChecker, clock_of, holds
+from dynamo.sim.checkers.disks import DotChecker
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import OK, Write
-from dynamo.sim.cluster.world import World
+from dynamo.sim.checkers.stored_rows import clock_of, holds
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.hardware.network import Frame
 
 POLL_MS = 100
@@ -38,12 +39,12 @@ RESTORE_MS_MAX = 60_000
 Rows = dict[str, dict[bytes, dvv.Clock]]  # by node and storage key
 
 
-def _offered(world: World) -> Rows:
+def _offered(world: CheckedWorld) -> Rows:
     """Return the rows that `dynamo quarantine --restore` must restore."""
     return _quarantined(world, world.census.lost_partitions)
 
 
-def _quarantined(world: World, with_outdated: Collection[int]) -> Rows:
+def _quarantined(world: CheckedWorld, with_outdated: Collection[int]) -> Rows:
     """Return the recent rows of the removed nodes, and the outdated rows of some partitions."""
     return {
         name: {
@@ -58,7 +59,7 @@ def _quarantined(world: World, with_outdated: Collection[int]) -> Rows:
     }
 
 
-def excuse_offered_writes(world: World) -> None:
+def excuse_offered_writes(world: CheckedWorld) -> None:
     """Permit the absence of the writes that the offered rows contain or have superseded."""
     every_row = _quarantined(world, range(world.config.partitions))
     unacknowledged = [write for write in _writes_in(world, every_row) if write.status != OK]
@@ -66,7 +67,7 @@ def excuse_offered_writes(world: World) -> None:
         write.exemption = Exemption.ONLY_ON_REMOVED_NODES
 
 
-def _writes_in(world: World, quarantined: Rows) -> Iterator[Write]:
+def _writes_in(world: CheckedWorld, quarantined: Rows) -> Iterator[Write]:
     """Yield the writes that these rows contain or have superseded."""
     rows = [row for of_node in quarantined.values() for row in of_node.items()]
     if not rows:
@@ -82,7 +83,7 @@ def _writes_in(world: World, quarantined: Rows) -> Iterator[Write]:
                 yield write
 
 
-def excuse_resent_puts(world: World) -> None:
+def excuse_resent_puts(world: CheckedWorld) -> None:
     """Note the puts of which the ring has one dot, and a removed node had only another.
 
     Only that node could tell that a context covers both. The copy that it holds is not excused.
@@ -105,7 +106,9 @@ def excuse_resent_puts(world: World) -> None:
             _excuse_replaced_writes(world, full_key_of(storage_key), theirs, dvv.context_of(ours))
 
 
-def _excuse_replaced_writes(world: World, key: bytes, theirs: dvv.Clock, ours: dvv.Context) -> None:
+def _excuse_replaced_writes(
+    world: CheckedWorld, key: bytes, theirs: dvv.Clock, ours: dvv.Context
+) -> None:
     """Excuse the writes that only a removed node had, if the ring has all that replaced them.
 
     The ring can have those values only under other dots, so they are copies of resent puts.
@@ -122,14 +125,14 @@ def _excuse_replaced_writes(world: World, key: bytes, theirs: dvv.Clock, ours: d
             write.exemption = Exemption.REPLACED_ON_REMOVED_NODE
 
 
-def _dot_checker(world: World) -> DotChecker:
+def _dot_checker(world: CheckedWorld) -> DotChecker:
     return next(checker for checker in world.judges if isinstance(checker, DotChecker))
 
 
 class _Restorer(AdminEndpoint):
     """Sends the requests of `dynamo quarantine --restore`."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: CheckedWorld) -> None:
         super().__init__(world, "restorer")
         self._is_done = False
 
@@ -151,7 +154,7 @@ class _Restorer(AdminEndpoint):
 
 
 def check_restore(
-    world: World, crdt_checker: crdts.CrdtChecker, wiped: Collection[str] = ()
+    world: CheckedWorld, crdt_checker: crdts.CrdtChecker, wiped: Collection[str] = ()
 ) -> None:
     """Restore the offered rows, and check their replicas.
 
@@ -182,7 +185,7 @@ def check_restore(
             _check_crdt(world, crdt_checker, storage_key)
 
 
-def _listed(world: World, name: str, rows: dict[bytes, dvv.Clock]) -> dict[bytes, dvv.Clock]:
+def _listed(world: CheckedWorld, name: str, rows: dict[bytes, dvv.Clock]) -> dict[bytes, dvv.Clock]:
     """Omit the siblings that the ring had at the comparison. It may have deleted them since."""
     compared = ComparedRows(world.hosts[name].disk)
 
@@ -197,7 +200,7 @@ def _listed(world: World, name: str, rows: dict[bytes, dvv.Clock]) -> dict[bytes
     return {storage_key: listed(storage_key, clock) for storage_key, clock in rows.items()}
 
 
-def _lacks(world: World, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:
+def _lacks(world: CheckedWorld, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:
     """Whether a row would add or remove a put of a replica, which may have purged it."""
     node = world.hosts[name].node
     if node is None or holds(world, name, storage_key, clock):
@@ -210,7 +213,7 @@ def _lacks(world: World, name: str, storage_key: bytes, clock: dvv.Clock) -> boo
     return {x[dvv.PUT_ID] for x in before} != {x[dvv.PUT_ID] for x in after}
 
 
-def _check_crdt(world: World, checker: crdts.CrdtChecker, storage_key: bytes) -> None:
+def _check_crdt(world: CheckedWorld, checker: crdts.CrdtChecker, storage_key: bytes) -> None:
     key = full_key_of(storage_key)
     for write in world.oracle.writes_of(key):
         write.exemption = None

@@ -37,7 +37,7 @@ from dynamo.sim.checkers.ring_time import RingTimeChecker
 from dynamo.sim.clients.actions import BUCKETS, choose
 from dynamo.sim.clients.watchers import WatchClients
 from dynamo.sim.clients.workload import LoadPacer, SimClient
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.failures.faults import Fault, schedule
 from dynamo.sim.failures.force import ForcedBranches
 from dynamo.sim.failures.limits import LossLimits
@@ -77,7 +77,7 @@ class Report:
     simulated_ms: int
     rested_ms: int
     marks: dict[str, int]
-    world: World
+    world: CheckedWorld
 
     def story(self) -> str:
         """Return a readable failure report."""
@@ -166,13 +166,13 @@ def run(
     )
 
 
-def _world_of(scenario: Draw, oracle: Oracle) -> World:
+def _world_of(scenario: Draw, oracle: Oracle) -> CheckedWorld:
     """Create a world with the hosts of the first site, and the checkers of the scenario."""
     seed = scenario.seed
     network = Network(random.Random(f"{seed}/network"), scenario.weather)
     network.sites = dict(zip(scenario.names, scenario.sites, strict=False))
     network.site_delay_ms = scenario.site_delay_ms
-    world = World(
+    world = CheckedWorld(
         seed,
         network.in_site(network.site_of("n1"), scenario.names),
         scenario.config,
@@ -226,7 +226,7 @@ def faults_of(scenario: Draw) -> tuple[Fault, ...]:
 
 
 def _load(
-    scenario: Draw, world: World, forced: ForcedBranches, clients: list[SimClient]
+    scenario: Draw, world: CheckedWorld, forced: ForcedBranches, clients: list[SimClient]
 ) -> WatchClients:
     """Run the clients through the fault and liveness phases, until all have finished."""
     if scenario.interrupts_first_start:
@@ -281,7 +281,7 @@ def _load(
     return watches
 
 
-def _install_buckets(scenario: Draw, world: World) -> None:
+def _install_buckets(scenario: Draw, world: CheckedWorld) -> None:
     """Set the properties of the buckets that the clients use."""
     actions = {action for profile in scenario.habits if profile for action in profile.weights}
     for action, buckets in BUCKETS.items():
@@ -290,7 +290,7 @@ def _install_buckets(scenario: Draw, world: World) -> None:
                 install(world, bucket, properties)
 
 
-def _add_sites(scenario: Draw, world: World) -> None:
+def _add_sites(scenario: Draw, world: CheckedWorld) -> None:
     """Add the sites other than the first, each with the founding N, and wait until they serve."""
     for number, site in enumerate(list(dict.fromkeys(scenario.sites))[1:]):
         names = tuple(world.network.in_site(site, scenario.names))
@@ -308,7 +308,7 @@ def _add_sites(scenario: Draw, world: World) -> None:
         _await_convergence(scenario, world)
 
 
-def _drain(world: World, until_ms: int) -> None:
+def _drain(world: CheckedWorld, until_ms: int) -> None:
     """Run to the end of the load, and until clients know the outcomes of their operations.
 
     This happens before healing. Overdue operations are not waited for.
@@ -320,7 +320,7 @@ def _drain(world: World, until_ms: int) -> None:
             return
 
 
-def _liveness_phase(scenario: Draw, world: World, until_ms: int) -> None:
+def _liveness_phase(scenario: Draw, world: CheckedWorld, until_ms: int) -> None:
     phase = LivenessPhase(scenario, world)
     alone = phase.begin()
     _drain(world, until_ms)
@@ -331,7 +331,7 @@ def _liveness_phase(scenario: Draw, world: World, until_ms: int) -> None:
     phase.end()
 
 
-def _convergence_limit_ms(scenario: Draw, world: World) -> int:
+def _convergence_limit_ms(scenario: Draw, world: CheckedWorld) -> int:
     """Return the time that a healed ring may take to converge, including all repairs."""
     # Frames that are still delayed.
     recovery_ms = scenario.config.suspicion_ms + scenario.weather.straggle_ms
@@ -347,7 +347,7 @@ def _convergence_limit_ms(scenario: Draw, world: World) -> int:
     return scenario.rest_ms + recovery_ms + trips * 20 * scenario.nodes
 
 
-def _speed_up_scrubs(world: World) -> list[Scrub]:
+def _speed_up_scrubs(world: CheckedWorld) -> list[Scrub]:
     """Speed up all scrubs, because a ring with undetected corruption has not converged."""
     scrubs = [host.node.components.scrub for host in world.hosts.values() if host.node is not None]
     for scrub in scrubs:
@@ -355,7 +355,7 @@ def _speed_up_scrubs(world: World) -> list[Scrub]:
     return scrubs
 
 
-def _await_convergence(scenario: Draw, world: World, may_force: bool = True) -> int:
+def _await_convergence(scenario: Draw, world: CheckedWorld, may_force: bool = True) -> int:
     """Run until the ring converges. Return the time taken, or -1 if it does not converge."""
     began_ms = world.now_ms
     limit_ms = _convergence_limit_ms(scenario, world)

@@ -25,8 +25,8 @@ from dynamo.core.rows.conflict_counts import CRDT_TYPE_BYTES
 from dynamo.core.values import dvv
 from dynamo.core.values.crdt import CRDT_TAG
 from dynamo.core.values.crdt import NAMES as TYPES
-from dynamo.sim.checkers.disks import hints_of, rows_of
 from dynamo.sim.checkers.history import Write
+from dynamo.sim.checkers.stored_rows import hints_of, rows_of
 from dynamo.sim.cluster.world import World
 from dynamo.sim.runs.timeline_text import ActorNames, describe_fault, describe_writes, listed
 
