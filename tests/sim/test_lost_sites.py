@@ -13,8 +13,9 @@ from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import SWITCHED, full_key
 from dynamo.sim.admin import operators
 from dynamo.sim.admin.operators import StepRunner
+from dynamo.sim.checkers.acks import AckChecker
 from dynamo.sim.checkers.disks import DotChecker
-from dynamo.sim.cluster.checked_world import CheckedWorld
+from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.limits import LossLimits
 
 pytestmark = pytest.mark.thorough
@@ -28,7 +29,7 @@ def two_sites(nodes: int = 2) -> dynamo.sim.Ring:
     return dynamo.sim.Ring(sites={"eu": nodes, "us": nodes}, rtt=0.004, partitions=1, **TIMERS)
 
 
-def commit(world: CheckedWorld, via: str, **change: object) -> None:
+def commit(world: World, via: str, **change: object) -> None:
     """Commit a change through one node, without waiting for it to spread."""
     world.command(via, "stage", change)
     world.command(via, "commit", {"plan": world.command(via, "plan", {})["plan"]})
@@ -44,7 +45,7 @@ def test_a_commit_that_never_left_a_lost_site_is_forgotten() -> None:
         ring.cut_off("us")
         commit(world, "n3", verb="join", node=joining, site="us")
         assert world.census.status(joining) == IN
-        assert LossLimits(world).lose_site("us", world.acks)
+        assert LossLimits(world).lose_site("us", AckChecker(world))
         assert [world.census.status(name) for name in ("n3", joining)] == [IN, OUT]
 
 
@@ -61,8 +62,9 @@ def test_a_node_that_has_not_heard_of_the_removal_of_its_site_needs_a_quorum_the
             world.hosts[name].disk.commit()
         world.judges = [DotChecker(world)]
         put = m.Put(9, 0, KEY, 1, 0, m.BLIND, b"", PUT_ID, 0, 0, 0, m.SLOPPY, 0, b"")
-        world.acks.watch("c0", world.oracle.begin_write(KEY, "a1", 0, world.now_ms), put)
-        world.acks.before_answer("c0", m.PutOk(9, b"", [], holders, []), "n3")
+        acks = AckChecker(world)
+        acks.watch("c0", world.oracle.begin_write(KEY, "a1", 0, world.now_ms), put)
+        acks.before_answer("c0", m.PutOk(9, b"", [], holders, []), "n3")
         assert [violation.number for violation in world.oracle.violations] == numbers
 
 

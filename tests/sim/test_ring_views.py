@@ -14,10 +14,12 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
 from dynamo.core.safety.paxos import AcceptorState
 from dynamo.sim import Ring
+from dynamo.sim.checkers.acks import AckChecker
 from dynamo.sim.checkers.disks import DotChecker
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.checkers.ownership import OwnershipChecker
 from dynamo.sim.cluster.checked_world import CheckedWorld
+from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Network, NetworkConditions
 from tests.support.rings.simulated.config import CONFIG
 
@@ -26,23 +28,22 @@ pytestmark = pytest.mark.thorough
 KEY = ring.full_key(b"sim", b"k")
 
 
-def numbers(world: CheckedWorld) -> list[str]:
+def numbers(world: World) -> list[str]:
     return [violation.number for violation in world.oracle.violations]
 
 
-def acknowledge(
-    world: CheckedWorld, coordinator: str, holders: list[str], sites: int = 0
-) -> list[str]:
+def acknowledge(world: World, coordinator: str, holders: list[str], sites: int = 0) -> list[str]:
     """Acknowledge a put at w="all" that only `holders` have, and return the violations."""
     world.judges = [DotChecker(world)]
     write, put_id = world.oracle.begin_write(KEY, "a1", 0, world.now_ms), bytes(16)
     put = m.Put(9, 0, KEY, 1, 0, m.BLIND, b"", put_id, 0, m.ALL, 0, m.SLOPPY, 0, b"", sites=sites)
-    world.watch_put("c0", write, put)
+    acks = AckChecker(world)
+    acks.watch("c0", write, put)
     for name in holders:
         disk = world.at_home(name).disk
         disk.put(IDS, put_id, b"")
         disk.commit()
-    world.acks.before_answer("c0", m.PutOk(9, b"", [], [], []), coordinator)
+    acks.before_answer("c0", m.PutOk(9, b"", [], [], []), coordinator)
     return numbers(world)
 
 

@@ -7,6 +7,8 @@ The parity tests run the same scenarios against a fake, a simulated ring and rea
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

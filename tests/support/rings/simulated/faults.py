@@ -14,7 +14,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.caller import Caller
-from dynamo.sim.cluster.world import World
+from dynamo.sim.cluster.checked_world import CheckedWorld
 from dynamo.sim.failures.faults import Fault
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.machine import Disk
@@ -38,7 +38,7 @@ class FaultSimulatedRing:
     ) -> None:
         names = [f"n{i + 1}" for i in range(nodes)]
         network = Network(random.Random(1), conditions or NetworkConditions())
-        self.world = World(5, names, config, network, Oracle(), **how)
+        self.world = CheckedWorld(5, names, config, network, Oracle(), **how)
         self.world.judges = []  # this client does not report its writes to the oracle
         self.client = Caller("c0", self.world, random.Random(2))
         for name in names:

@@ -214,7 +214,7 @@ class LoadedSimulatedRing:
         self.world = world = TrialWorld(
             trial.seed, names, Config(partitions=16), network, Oracle(), check_rows_every=10**9
         )
-        world.judges, world.tracing, world.reports_long_steps = [], False, True
+        world.tracing, world.reports_long_steps = False, True
         self.name = world.table.owners(0)[0 if trial.is_primary else 1]
         if trial.resource == "disk":
             world.hosts[self.name].disk = MeteredDisk(trial.slow_syncs)
