@@ -52,23 +52,23 @@ BELOW = {
     "__main__": "cli",
     "cli": "demo gateway bench testing integrations configfiles hosts",
     "demo": "console dynamo",
-    "console": "admin web",
-    "gateway": "web",
-    "bench": "dynamo datafiles",
+    "console": "admin asgi",
+    "gateway": "asgi",
+    "bench": "dynamo formats",
     "examples": "dynamo",
     "testing": "sim bulk embedded",
     "integrations": "embedded",
     "dynamo": "collector embedded merge",  # the public API in `dynamo/__init__.py`
     "collector": "client server",
-    "bulk": "backups datafiles",
+    "bulk": "backups formats",
     "configfiles": "backups",
     "hosts": "backups",
     "backups": "admin server",
     "embedded": "admin server",
     "admin": "client",
-    "datafiles": "client",
+    "formats": "client",
     "merge": "client",
-    "web": "client",
+    "asgi": "client",
     "sim": "storage",  # and the pure modules of the client
     "server": "net storage",
     "client": "net",
@@ -76,6 +76,8 @@ BELOW = {
     "storage": "core",
     "core": "",
 }
+# Packages that only group layers by their role.
+GROUPS = ("frontends", "operations")
 # Modules that import no layer, which every layer but the core may use.
 LEAVES = ("dynamo._pytest_imports", "dynamo.osutil")
 # Runs real clients on a simulated ring, so it needs threads, the whole client and the errors of
@@ -179,8 +181,11 @@ def imports(name: str, text: str, modules: Sources) -> Iterator[tuple[int, str]]
 
 
 def layer(name: str) -> str:
-    """Return the top-level package or module of `dynamo` that contains the module."""
-    return name.split(".")[:2][-1]
+    """Return the top-level package or module that contains the module, or its part of a group."""
+    parts = name.split(".")
+    if len(parts) > 2 and parts[1] in GROUPS:
+        return "formats" if parts[2:4] == ["bulk", "formats"] else parts[2]
+    return parts[:2][-1]
 
 
 def layers_below(name: str) -> set[str]:
@@ -537,7 +542,7 @@ def packages_without_quick_tests(packages: list[str], modules: Sources) -> list[
         while folder not in modules and folder.count(".") > 1:
             folder = folder.rpartition(".")[0]
         if not any(
-            f"dynamo.{layer(package)}" in text and has_quick_test(nodes_of(text)[0].body)
+            ".".join(package.split(".")[:2]) in text and has_quick_test(nodes_of(text)[0].body)
             for name, text in modules.items()
             if name.startswith(f"{folder}.") and ".test_" in name
         ):
@@ -648,7 +653,7 @@ def test_a_small_tidy_project_passes(rule: Callable[[Sources], list[str]]) -> No
         ("dynamo.sim.harness", "from dynamo.testing import Ring"),
         ("dynamo.client.session", "import dynamo.storage"),
         ("dynamo.admin", "import dynamo.server"),
-        ("dynamo.gateway", "import dynamo.admin"),
+        ("dynamo.frontends.gateway", "import dynamo.admin"),
         ("dynamo.core.b", "import dynamo.osutil.textfile"),
         ("dynamo.unlisted", "import dynamo.core"),
         *(

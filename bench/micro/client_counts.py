@@ -24,10 +24,6 @@ import zmq
 
 import dynamo
 from bench.micro.meters import Meter
-from dynamo.bulk.import_items import RecordPosition
-from dynamo.bulk.import_job import open_import
-from dynamo.bulk.importing import Importer
-from dynamo.bulk.mapping import FieldOptions
 from dynamo.client import deadlines
 from dynamo.client.api.raw import Raw
 from dynamo.client.drivers.sockets import Sockets, shared_context
@@ -35,7 +31,11 @@ from dynamo.client.drivers.thread_driver import BlockingDriver
 from dynamo.client.encoding.codec import Coder
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
-from dynamo.datafiles import ReadOptions
+from dynamo.operations.bulk.formats import ReadOptions
+from dynamo.operations.bulk.import_items import RecordPosition
+from dynamo.operations.bulk.import_job import open_import
+from dynamo.operations.bulk.importing import Importer
+from dynamo.operations.bulk.mapping import FieldOptions
 
 WORKLOADS = (
     "get",

@@ -10,7 +10,7 @@
 
 Read `command_table` and `group` (dispatch and error handling) first, then `common`, then any
 command. A command is imported when it is used. It parses arguments, calls the client,
-`dynamo.admin` or `dynamo.bulk`, and prints the result.
+`dynamo.admin` or `dynamo.operations.bulk`, and prints the result.
 """
 
 from __future__ import annotations

@@ -33,8 +33,8 @@ from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.client.formatting import duration_text, escaped, plural
 from dynamo.core.base import reports
 from dynamo.core.quorum.levels import resolve_level
-from dynamo.datafiles import DataFileError, ReadOptions
 from dynamo.demo.signals import StopSignals
+from dynamo.operations.bulk.formats import DataFileError, ReadOptions
 
 EXITS = {goal.PASS: exits.OK, goal.FAIL: exits.FAILED, goal.INCONCLUSIVE: exits.UNHEALTHY}
 KEYS = 1_000  # for built-in workloads, as in YCSB's files; keeps loading and cleanup short

@@ -10,8 +10,8 @@ from contextlib import suppress
 
 import click
 
-from dynamo import web
 from dynamo.cli.common.shared import DURATION, Shell, command
+from dynamo.frontends import asgi
 
 INTERVAL_S_MAX = 60
 
@@ -42,13 +42,13 @@ def console(shell: Shell, port: int | None, interval: float | None) -> None:
     The console is read-only and listens on loopback. The link that it prints contains a random
     access token. Requires dynamo-ring[web].
     """
-    web.require("dynamo console")
+    asgi.require("dynamo console")
     from dynamo.admin.client import AdminClient
     from dynamo.admin.connection import AdminConnection
     from dynamo.client.options import DEFAULT_URL
-    from dynamo.console.app import serve_console
-    from dynamo.console.monitor import INTERVAL_S, INTERVAL_S_MIN, Monitor
-    from dynamo.web.serving import LOOPBACK, listen
+    from dynamo.frontends.asgi.serving import LOOPBACK, listen
+    from dynamo.frontends.console.app import serve_console
+    from dynamo.frontends.console.monitor import INTERVAL_S, INTERVAL_S_MIN, Monitor
 
     if interval is not None and not INTERVAL_S_MIN <= interval <= INTERVAL_S_MAX:
         raise click.UsageError("--interval must be from 1s to 1m")

@@ -14,7 +14,7 @@ import click
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.console import PORT, announce_and_wait
-from dynamo.web import require
+from dynamo.frontends.asgi import require
 
 CONVERGE_S = 60.0
 

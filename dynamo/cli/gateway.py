@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dynamo import web
 from dynamo.cli.common.shared import ALWAYS_AVAILABLE, DURATION, Shell, command
 from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
+from dynamo.frontends import asgi
 from dynamo.osutil import log_queue
 
 if TYPE_CHECKING:
-    from dynamo.gateway.access import Tokens
-    from dynamo.gateway.metrics import WorkerMetrics
+    from dynamo.frontends.gateway.access import Tokens
+    from dynamo.frontends.gateway.metrics import WorkerMetrics
 
 DEFAULT_PORT = 8098
 WORKERS_MAX = 64
@@ -148,14 +148,14 @@ def gateway(
     --redis-port, Redis clients can store web sessions and caches: see `dynamo docs redis`. If the
     ring uses authentication, clients must send a token. Requires dynamo-ring[web].
     """
-    web.require("dynamo gateway")
-    from dynamo.gateway.access import read_tokens
-    from dynamo.gateway.app import GatewaySettings
-    from dynamo.gateway.metrics import WorkerMetrics
-    from dynamo.gateway.redis.listener import RedisSettings
-    from dynamo.web.guard import is_loopback
-    from dynamo.web.serving import listen, url_of
-    from dynamo.web.workers import run_workers
+    asgi.require("dynamo gateway")
+    from dynamo.frontends.asgi.guard import is_loopback
+    from dynamo.frontends.asgi.serving import listen, url_of
+    from dynamo.frontends.asgi.workers import run_workers
+    from dynamo.frontends.gateway.access import read_tokens
+    from dynamo.frontends.gateway.app import GatewaySettings
+    from dynamo.frontends.gateway.metrics import WorkerMetrics
+    from dynamo.frontends.gateway.redis.listener import RedisSettings
 
     if tokens_file is None and (allow_host or not is_loopback(host)):
         flag = "--allow-host" if allow_host else f"--host {host}"
@@ -205,8 +205,8 @@ def _access_key(shell: Shell) -> str:
 def _generated_token(key: str) -> tuple[Tokens, Path]:
     """Return the token that grants the use of an access key file, and the token's file."""
     from dynamo.client.access_key import key_path, read_key
-    from dynamo.gateway.access import digest_of
-    from dynamo.gateway.token_file import load_token, token_path
+    from dynamo.frontends.gateway.access import digest_of
+    from dynamo.frontends.gateway.token_file import load_token, token_path
 
     read_key(key)  # an unusable key gets no token
     key_file = Path(key_path(key))
@@ -245,10 +245,10 @@ def _announce(
 @contextmanager
 def _metrics(address: str, is_open: bool, workers: list[WorkerMetrics]) -> Iterator[str]:
     """Serve the workers' metrics from a thread of this process, and yield their URL."""
-    from dynamo.gateway.metrics import PATH, families, metrics_application
+    from dynamo.frontends.asgi.guard import ANY_HOST, is_loopback
+    from dynamo.frontends.asgi.serving import listen, serve_in_thread
+    from dynamo.frontends.gateway.metrics import PATH, families, metrics_application
     from dynamo.server.monitoring import exposition
-    from dynamo.web.guard import ANY_HOST, is_loopback
-    from dynamo.web.serving import listen, serve_in_thread
 
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65_535:
@@ -258,7 +258,7 @@ def _metrics(address: str, is_open: bool, workers: list[WorkerMetrics]) -> Itera
             f"--metrics {address} serves other machines without authentication: add --open-metrics"
         )
     if problem := exposition.missing_dependency():
-        raise web.MissingExtra(problem)
+        raise asgi.MissingExtra(problem)
     app = metrics_application(
         lambda: exposition.format_metrics(families(workers)),
         exposition.CONTENT_TYPE,
@@ -278,7 +278,7 @@ def _allows_nx(allow: bool, refuse: bool) -> bool | None:
 def _redis_buckets(assignments: tuple[str, ...]) -> dict[int, str]:
     """Return the bucket of each database. No two may share one, because of FLUSHDB."""
     from dynamo.client.options import bucket_name
-    from dynamo.gateway.limits import DATABASES
+    from dynamo.frontends.gateway.limits import DATABASES
 
     buckets = {str(number): f"redis{number}" for number in range(DATABASES)}
     for assignment in assignments:
@@ -296,7 +296,7 @@ def _redis_buckets(assignments: tuple[str, ...]) -> dict[int, str]:
 
 def _hosts(host: str, allowed: tuple[str, ...]) -> list[str]:
     """Return the allowed Host names. A wildcard address has no known name, so it allows any."""
-    from dynamo.web.guard import ANY_HOST
+    from dynamo.frontends.asgi.guard import ANY_HOST
 
     for name in allowed:
         if "/" in name or name.count(":") == 1 or (ANY_HOST in name and name != ANY_HOST):

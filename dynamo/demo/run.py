@@ -90,11 +90,11 @@ def web(
 ) -> tuple[bool, str]:
     """Serve the demo until `wait`, which receives the link, returns. Return (passed, summary)."""
     from dynamo.admin.client import connect
-    from dynamo.console.app import serve_console
-    from dynamo.console.monitor import INTERVAL_S_MIN, Monitor
     from dynamo.demo.live import DemoController
     from dynamo.demo.tour import Tour
-    from dynamo.web.serving import LOOPBACK, listen
+    from dynamo.frontends.asgi.serving import LOOPBACK, listen
+    from dynamo.frontends.console.app import serve_console
+    from dynamo.frontends.console.monitor import INTERVAL_S_MIN, Monitor
 
     with ExitStack() as opened:
         listener = opened.enter_context(listen(LOOPBACK, port))

@@ -6,11 +6,11 @@ import threading
 import time
 from typing import NamedTuple
 
-from dynamo.console.timeline import Event
 from dynamo.demo.live import DemoController
 from dynamo.demo.ring import CART, NODES, NODES_UP_MIN, SIDES, names_text
 from dynamo.demo.scene import Scene
-from dynamo.web.responses import HttpError
+from dynamo.frontends.asgi.responses import HttpError
+from dynamo.frontends.console.timeline import Event
 
 # Action -> the button's label, and the director's command.
 ACTIONS = {

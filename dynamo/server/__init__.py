@@ -11,6 +11,6 @@ startup/     what a node checks and sets up when it starts
 network/     sockets and addresses
 security/    secrets, access keys and their enforcement
 disk/        the upkeep of the data directory
-backups/     takes backups and serves them
+snapshots/   takes a node's backups and serves them
 monitoring/  logs, metrics and the HTTP port
 """

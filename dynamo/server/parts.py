@@ -23,9 +23,6 @@ from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.lineage import stored_origin
 from dynamo.core.node import Node
 from dynamo.osutil import log_queue
-from dynamo.server.backups import download as backup_download
-from dynamo.server.backups import writing as backup
-from dynamo.server.backups.manifest import BackupError, refuse_inside_backup
 from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import COLD_START_VARIABLE, Settings
@@ -42,6 +39,9 @@ from dynamo.server.network.discovery import Discovery
 from dynamo.server.network.sockets import StartError
 from dynamo.server.security.keyring import RingSecret
 from dynamo.server.security.secret_rotation import SecretRotation
+from dynamo.server.snapshots import download as backup_download
+from dynamo.server.snapshots import writing as backup
+from dynamo.server.snapshots.manifest import BackupError, refuse_inside_backup
 from dynamo.server.startup import launch_detection, permit
 from dynamo.server.startup.bootstrap_request import BootstrapRequests
 from dynamo.server.startup.memory_check import MemoryCheck

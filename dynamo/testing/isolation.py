@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dynamo.bulk.rollback import KeySelection, Reverter, SavedKey
-from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.blocking import Client
 from dynamo.client.api.raw import Raw, StoredKey
 from dynamo.client.bucket_properties import Properties
 from dynamo.core.base import groups
 from dynamo.core.base.messages import DELETE
 from dynamo.embedded.ring import LocalRing
+from dynamo.operations.bulk.rollback import KeySelection, Reverter, SavedKey
+from dynamo.operations.bulk.scratch import scratch_database
 
 TIMEOUT_S = 30
 

@@ -16,8 +16,8 @@ from dynamo.admin.membership import Membership
 from dynamo.admin.progress import wait_until
 from dynamo.cli.common import exits
 from dynamo.client.errors import ConnectionFailed
-from dynamo.console.monitor import Monitor
 from dynamo.core.base.messages import Malformed, Site
+from dynamo.frontends.console.monitor import Monitor
 from dynamo.net.tcp_probe import OPEN, REFUSED, SMALL_ONLY
 from tests.support.fakes.status_replies import healthy_replies, survey_of
 from tests.support.rings.processes.operator_ring import run

@@ -14,8 +14,8 @@ from dynamo.admin.health.collect import collect_all
 from dynamo.admin.site_lag import bound_text
 from dynamo.admin.survey import collect_survey
 from dynamo.cli.common import exits
-from dynamo.console.snapshot import snapshot
 from dynamo.core.base.messages import EMPTY, FILLING, RETIRING, SERVING
+from dynamo.frontends.console.snapshot import snapshot
 from tests.support.commands import run_json, run_text
 from tests.support.fakes.admin_ring import AdminFakeRing
 from tests.support.fakes.large_ring import admin_of

@@ -97,7 +97,7 @@ def test_other_commands_neither_degrade_nor_suggest_it(
     lone, url, command, query, capsys, monkeypatch
 ):
     for limit in ("exporting.STALL_S", "importing.RETRY_S", "rollback.RETRY_S"):
-        monkeypatch.setattr(f"dynamo.bulk.{limit}", 0.0)
+        monkeypatch.setattr(f"dynamo.operations.bulk.{limit}", 0.0)
     words = command.replace("SAVED", lone[1]).split()
     code = main([*words, "--url", url + query, "--timeout", "500ms"])
     assert code not in (exits.OK, exits.USAGE)

@@ -11,7 +11,7 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
-from dynamo.configfiles.inheritance import setting_line
+from dynamo.operations.configfiles.inheritance import setting_line
 from dynamo.server.config import NodeSection, load
 from tests.support.commands import run_json, run_text
 
@@ -224,7 +224,7 @@ def test_a_copy_on_this_machine_takes_nothing_that_describes_a_server(original, 
 @pytest.mark.net
 def test_a_copy_avoids_the_ports_and_the_directory_of_a_local_ring(original, capsys, monkeypatch):
     port = int(read(original / "n1/node.toml")["node"]["client"].rpartition(":")[2])
-    monkeypatch.setattr("dynamo.configfiles.from_backup.DEFAULT_PORT", port)
+    monkeypatch.setattr("dynamo.operations.configfiles.from_backup.DEFAULT_PORT", port)
     shutil.copytree(original, "saved")
     edit("saved/n1/node.toml", data_dir=str(Path("new/n1").resolve()))
     run_json(capsys, "config", "init", "new", "--from-backup", "saved")

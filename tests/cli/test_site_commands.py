@@ -8,7 +8,7 @@ import dynamo
 import dynamo.admin
 from dynamo.admin.survey import collect_survey
 from dynamo.cli.common import exits
-from dynamo.console.keys import list_keys
+from dynamo.frontends.console.keys import list_keys
 from tests.support.commands import run_json, run_text
 from tests.support.waiting import until
 

@@ -12,16 +12,16 @@ from typing import Any
 import pytest
 
 import dynamo
-from dynamo.backups.check import check_rows
-from dynamo.backups.stores import find_stores, open_stores
-from dynamo.bulk.export_file import ExportTotals
-from dynamo.bulk.exporting import export_keys
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.client.api.raw import Raw
 from dynamo.core.base.spaces import ASIDE, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster.ring import full_key
+from dynamo.operations.backups.check import check_rows
+from dynamo.operations.backups.stores import find_stores, open_stores
+from dynamo.operations.bulk.export_file import ExportTotals
+from dynamo.operations.bulk.exporting import export_keys
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
 from tests.support.plugins.engines import ENGINES

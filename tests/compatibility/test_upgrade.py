@@ -15,7 +15,7 @@ import pytest
 import dynamo
 from dynamo.admin.connection import AdminConnection
 from dynamo.embedded import processes
-from dynamo.hosts.ring import Ring
+from dynamo.operations.hosts.ring import Ring
 from tests.support import ROOT
 from tests.support.builds.releases import PREVIOUS, RELEASES, code_of, environment
 from tests.support.rings.processes.modify_load import Load

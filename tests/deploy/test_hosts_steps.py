@@ -1,7 +1,7 @@
 """The steps of `dynamo hosts` on stand-in hosts, without real nodes.
 
-`tests/hosts` tests the decisions alone. The runbook tests in `tests/docs` and `tests/system` use
-real nodes.
+`tests/operations/hosts` tests the decisions alone. The runbook tests in `tests/docs` and
+`tests/system` use real nodes.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ import pytest
 from dynamo.admin.errors import Unhealthy
 from dynamo.cli.main import main
 from dynamo.client.errors import ConnectionFailed
-from dynamo.hosts import changes, lock, permits, ring, rolling, starting
-from dynamo.hosts.model import Member, RingView, SecretIdentity
-from dynamo.hosts.ssh import Connections
+from dynamo.operations.hosts import changes, lock, permits, ring, rolling, starting
+from dynamo.operations.hosts.model import Member, RingView, SecretIdentity
+from dynamo.operations.hosts.ssh import Connections
 from dynamo.server.security.keyring import new_pair, write_key
 from tests.support.docs import json_fields
 from tests.support.docs.pages import shell_environment

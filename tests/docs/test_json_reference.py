@@ -41,7 +41,7 @@ NOT_SEEN = {
     r"ReturnedNode\..*": "they need a removed node that is running",
     r"(TimeSeries|OperationSeries)\..*|Measurement\.(series|log)": "plots take too long",
     r"ImportSummary\.(resume|not_restored)": "they need an interrupted or outdated import",
-    r"(RedisImport|SkippedRedisKeys)\..*": "tests/bulk/test_import_redis.py checks them",
+    r"(RedisImport|SkippedRedisKeys)\..*": "tests/operations/bulk/test_import_redis.py checks them",
     r"(Listing|ExportSummary)\.missing": "they need most replicas of a partition to be down",
     r"(BackupManifest|NodeBackup|Restore)\.restored_ms": "it needs a backup of a restored node",
     r"ExportEnd\.(prefix|incomplete)|ExportSummary\.gaps": "test_export_checks.py covers them",

@@ -18,13 +18,13 @@ import pytest
 from dynamo.core.base.messages import SERVING, Site
 from dynamo.core.node import Node
 from dynamo.embedded.processes import free_ports
-from dynamo.gateway import metrics as gateway_metrics
+from dynamo.frontends.gateway import metrics as gateway_metrics
 from dynamo.server import main
-from dynamo.server.backups import last_backup
 from dynamo.server.config import load
 from dynamo.server.monitoring.exposition import aged, format_metrics
 from dynamo.server.monitoring.metrics import NAMED_MAX, NodeMetrics
 from dynamo.server.monitoring.timing import OUTCOMES, RequestStats
+from dynamo.server.snapshots import last_backup
 from dynamo.storage import MemoryStore
 from tests.support.docs.pages import DOCS, ROOT
 from tests.support.fakes.stub_node import write_settings

@@ -109,7 +109,9 @@ def test_node_stop_takes_no_access_key_from_a_directory_in_the_environment(ring,
     if not (ring.path / "admin.key").exists():
         pytest.skip("only a node with an access key asks for one")
     monkeypatch.setenv("DYNAMO_URL", "missing")
-    monkeypatch.setattr("dynamo.configfiles.admin_key.find_admin_key", lambda settings: None)
+    monkeypatch.setattr(
+        "dynamo.operations.configfiles.admin_key.find_admin_key", lambda settings: None
+    )
     assert main(["node", "stop", "-c", str(ring.path / "n1" / "node.toml")]) == exits.REFUSED
 
 

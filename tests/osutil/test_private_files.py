@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import dynamo
-from dynamo.bulk.export_file import ExportFile, ExportScope, ExportTotals
-from dynamo.bulk.streams import open_stdout
 from dynamo.cli.main import main
+from dynamo.operations.bulk.export_file import ExportFile, ExportScope, ExportTotals
+from dynamo.operations.bulk.streams import open_stdout
 from dynamo.osutil import fsync
 from dynamo.storage.engines import is_rocksdb_installed
 from dynamo.storage.file_identity import identity_of
@@ -52,7 +52,7 @@ def created(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         inherit(descriptor, path)
 
     monkeypatch.setattr(fsync, "inherit_access", record)
-    monkeypatch.setattr("dynamo.bulk.export_file.inherit_access", record)
+    monkeypatch.setattr("dynamo.operations.bulk.export_file.inherit_access", record)
     return modes
 
 

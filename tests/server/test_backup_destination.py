@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from dynamo.server.backups import destination as backup_destination
-from dynamo.server.backups.destination import BACKUP_DIRECTORY, check_destination
-from dynamo.server.backups.manifest import BackupError
+from dynamo.server.snapshots import destination as backup_destination
+from dynamo.server.snapshots.destination import BACKUP_DIRECTORY, check_destination
+from dynamo.server.snapshots.manifest import BackupError
 from tests.support.hosts.pods import DEPLOY
 
 pytestmark = pytest.mark.thorough
@@ -126,7 +126,7 @@ def test_a_real_tmpfs_that_only_the_node_has_is_refused(tmp_path: Path) -> None:
     if subprocess.run([*unshare, "true"], capture_output=True).returncode:
         pytest.skip("cannot create a mount namespace")
     code = (
-        "import pathlib, sys, types; from dynamo.server.backups.destination import *; "
+        "import pathlib, sys, types; from dynamo.server.snapshots.destination import *; "
         "folder = pathlib.Path(sys.argv[1]); "
         "check_destination(folder / 'x', types.SimpleNamespace(data_dir=folder.parent))"
     )

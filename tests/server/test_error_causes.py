@@ -10,8 +10,8 @@ import pytest
 
 from dynamo.net.key_files import SecretFileError, write_secret
 from dynamo.server import fatal_errors
-from dynamo.server.backups import writing as backup
 from dynamo.server.config import ConfigError
+from dynamo.server.snapshots import writing as backup
 from dynamo.storage import StoreError, StoreMismatch, open_store
 
 pytestmark = pytest.mark.thorough

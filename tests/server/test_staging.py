@@ -15,9 +15,9 @@ import msgspec
 import pytest
 
 import dynamo
-from dynamo.backups import restore as backups
 from dynamo.cli.common import exits
 from dynamo.core.base.spaces import META, RING
+from dynamo.operations.backups import restore as backups
 from dynamo.server.config import load
 from dynamo.server.disk import separate_ring
 from dynamo.server.security.keyring import RingSecret, replace_ring_secret

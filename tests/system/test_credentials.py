@@ -60,7 +60,7 @@ def described(call) -> str:
 
 
 def gateway_responses() -> list[str]:
-    from dynamo.gateway.access import read_tokens
+    from dynamo.frontends.gateway.access import read_tokens
     from tests.support.servers.gateway import Api, gateway_for, running
 
     Path("tokens").touch(0o600)

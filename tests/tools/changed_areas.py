@@ -20,26 +20,32 @@ from tests.support import ROOT
 # `tests/` mirrors the package. These are the heavy tests that a path also has in other directories.
 HEAVY_ELSEWHERE = {
     "dynamo/admin/": "cli docs system",
-    "dynamo/backups/": "docs server system",
-    "dynamo/cli/": "admin backups bulk docs system",
+    "dynamo/cli/": "admin docs operations/backups operations/bulk system",
     "dynamo/client/": "integrations nemesis shared_keys sim",
-    "dynamo/configfiles/": "backups cli docs system",
-    "dynamo/core/": "backups core nemesis shared_keys sim system",
-    "dynamo/datafiles/": "bulk",
+    "dynamo/core/": "core nemesis operations/backups shared_keys sim system",
     "dynamo/deploy/": "docs system",
-    "dynamo/gateway/": "shared_keys",
-    "dynamo/hosts/": "deploy docs system",
+    "dynamo/frontends/asgi/": "frontends/console frontends/gateway",
+    "dynamo/frontends/gateway/": "shared_keys",
     "dynamo/net/": "deploy server system",
+    "dynamo/operations/backups/": "docs server system",
+    "dynamo/operations/bulk/formats/": "operations/bulk",
+    "dynamo/operations/configfiles/": "cli docs operations/backups system",
+    "dynamo/operations/hosts/": "deploy docs system",
     "dynamo/osutil/": "embedded server storage system",
-    "dynamo/server/": "backups embedded nemesis system",
+    "dynamo/server/": "embedded nemesis operations/backups system",
     "dynamo/sim/": "testing",
-    "dynamo/storage/": "backups nemesis server system",
-    "dynamo/web/": "console gateway",
+    "dynamo/storage/": "nemesis operations/backups server system",
     "pyproject.toml": "deploy",
 }
 # The code that defines stored data or messages.
 SHARED_WITH_OLDER_RELEASES = (
-    *("dynamo/backups/", "dynamo/client/", "dynamo/core/", "dynamo/embedded/", "dynamo/net/"),
+    *(
+        "dynamo/operations/backups/",
+        "dynamo/client/",
+        "dynamo/core/",
+        "dynamo/embedded/",
+        "dynamo/net/",
+    ),
     *("dynamo/server/", "dynamo/storage/"),
 )
 WITH_SHORTCUTS = ("dynamo/client/", "dynamo/core/", "dynamo/server/")

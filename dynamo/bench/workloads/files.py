@@ -11,7 +11,7 @@ import msgspec
 
 from dynamo.bench.workloads import ycsb
 from dynamo.bench.workloads.definition import KINDS, VALUE_BYTES_MAX, Workload, WorkloadError
-from dynamo.datafiles import ReadOptions, open_records
+from dynamo.operations.bulk.formats import ReadOptions, open_records
 from dynamo.osutil.textfile import EncodingError, decode_text
 from dynamo.server.config import unknown_name_error
 

@@ -1,4 +1,4 @@
 """Commands for many keys: `dynamo scan`, `range`, `top`, `import`, `export` and `bucket`.
 
-Start with `commands`. `dynamo.bulk` does the work of an import or export.
+Start with `commands`. `dynamo.operations.bulk` does the work of an import or export.
 """

@@ -19,9 +19,9 @@ from dynamo.cli.common.shared import BUCKET, GROUP, Level, Shell, command
 from dynamo.client.formatting import escaped, join_words, key_json, natural_order, plural, size_text
 
 if TYPE_CHECKING:
-    from dynamo.bulk.exporting import ExportJob
     from dynamo.client.api.scan_iterators import Scan
     from dynamo.client.calls.scan import ScanWalk
+    from dynamo.operations.bulk.exporting import ExportJob
 
 STDIO = "-"
 R = click.option(
@@ -219,8 +219,8 @@ def export(
     --allow-overwrite or confirm at a terminal.
     """
     from dynamo.admin.output_files import refuse_protected
-    from dynamo.bulk.exporting import ExportJob
-    from dynamo.bulk.streams import is_stream, open_stdout, open_stream
+    from dynamo.operations.bulk.exporting import ExportJob
+    from dynamo.operations.bulk.streams import is_stream, open_stdout, open_stream
 
     job = ExportJob(shell.connection, bucket, prefix, _level(shell, r), readable)
     if bucket is None and job.bucket is not None:
@@ -265,8 +265,8 @@ def _run_export(
     shell: Shell, job: ExportJob, write: Callable[[bytes], Any], partial_command: str
 ) -> ScanWalk:
     """Run the export. `partial_command` is suggested if nodes are unavailable."""
-    from dynamo.bulk.exporting import STALL_S
     from dynamo.client.errors import DynamoError, ScanUnavailable
+    from dynamo.operations.bulk.exporting import STALL_S
 
     def on_stall(error: DynamoError) -> None:
         error.hint = None

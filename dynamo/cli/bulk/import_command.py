@@ -13,11 +13,6 @@ from click.core import ParameterSource
 
 from dynamo.admin.consequences import OTHER_BUCKETS, REIMPORT
 from dynamo.admin.errors import Refused
-from dynamo.bulk import records
-from dynamo.bulk.import_items import ImportItem, RecordPosition, RecordProblems
-from dynamo.bulk.import_job import READ_STEP, ImportJob, open_import
-from dynamo.bulk.mapping import TTL_S_MAX, FieldOptions
-from dynamo.bulk.redis_source import TlsFiles, is_redis_url
 from dynamo.cli.bulk.import_redis import import_redis, where_clients_look
 from dynamo.cli.bulk.progress import single_display
 from dynamo.cli.common import exits, show
@@ -36,11 +31,16 @@ from dynamo.client.formatting import (
 )
 from dynamo.client.options import bucket_name
 from dynamo.core.base import groups
-from dynamo.datafiles import (
+from dynamo.operations.bulk import records
+from dynamo.operations.bulk.formats import (
     ReadOptions,
     Records,
     dialects,
 )
+from dynamo.operations.bulk.import_items import ImportItem, RecordPosition, RecordProblems
+from dynamo.operations.bulk.import_job import READ_STEP, ImportJob, open_import
+from dynamo.operations.bulk.mapping import TTL_S_MAX, FieldOptions
+from dynamo.operations.bulk.redis_source import TlsFiles, is_redis_url
 
 PREVIEWED = 5
 PEM_FILE = click.Path(exists=True, dir_okay=False)

@@ -7,9 +7,13 @@ import os
 import click
 
 from dynamo.admin.progress import start_step
-from dynamo.bulk.importing import PRESENT, WRITTEN, ImportStalled
-from dynamo.bulk.redis_import import COPYABLE, GONE, RedisImport, check_bucket
-from dynamo.bulk.redis_source import (
+from dynamo.cli.common import exits
+from dynamo.cli.common.shared import Shell
+from dynamo.client.formatting import escaped, key_json, key_text, plural, value_text
+from dynamo.client.options import bucket_name
+from dynamo.operations.bulk.importing import PRESENT, WRITTEN, ImportStalled
+from dynamo.operations.bulk.redis_import import COPYABLE, GONE, RedisImport, check_bucket
+from dynamo.operations.bulk.redis_source import (
     PASSWORD_VARIABLE,
     RedisSource,
     RedisSourceError,
@@ -17,10 +21,6 @@ from dynamo.bulk.redis_source import (
     open_redis,
     parse_redis_url,
 )
-from dynamo.cli.common import exits
-from dynamo.cli.common.shared import Shell
-from dynamo.client.formatting import escaped, key_json, key_text, plural, value_text
-from dynamo.client.options import bucket_name
 
 # The default bucket of each database in the gateway, whose modules need the web extra.
 REDIS_BUCKETS = [f"redis{number}" for number in range(16)]

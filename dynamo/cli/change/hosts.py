@@ -22,7 +22,7 @@ from dynamo.cli.common.shared import CONTEXT, DURATION, CommandGroup, Function, 
 from dynamo.client.formatting import escaped, join_words
 
 if TYPE_CHECKING:
-    from dynamo.hosts.run import Outcome, Run
+    from dynamo.operations.hosts.run import Outcome, Run
 
 CHECKS = ("health", "quorum", "files", "backup", "verify")
 WAITING_LINE_S = 5.0
@@ -117,7 +117,7 @@ def start(shell: Shell, files: tuple[Path, ...], **options: Any) -> None:
     The first start after `dynamo config init` creates the ring, and deletes the permit files. No
     ring is created if a member responds, or if a member's host has held the ring.
     """
-    from dynamo.hosts import starting
+    from dynamo.operations.hosts import starting
 
     with _run(shell, "start", **options) as run:
         starting.start(run, files)
@@ -132,7 +132,7 @@ def add(shell: Shell, files: tuple[Path, ...], **options: Any) -> None:
     FILE is a configuration file from `dynamo config init --join`. Afterwards, assign partitions to
     the nodes with `dynamo cluster join`.
     """
-    from dynamo.hosts import starting
+    from dynamo.operations.hosts import starting
 
     with _run(shell, "add", **options) as run:
         starting.start(run, files)
@@ -148,7 +148,7 @@ def restore(shell: Shell, backup: Path, directory: Path, **options: Any) -> None
     DIR has a configuration file for each node. The command overwrites no data. It refuses a node
     that has other data, or that has run since an earlier restore finished.
     """
-    from dynamo.hosts import starting
+    from dynamo.operations.hosts import starting
 
     with _run(shell, "restore", **options) as run:
         starting.restore(run, backup, directory)
@@ -171,7 +171,7 @@ def restart(shell: Shell, nodes: tuple[str, ...], wait: float, **options: Any) -
     node belongs to it and can start with its files. A host is stopped only if all keys stay
     available without it. The command refuses while another run is in progress.
     """
-    from dynamo.hosts.rolling import RollingOptions, roll
+    from dynamo.operations.hosts.rolling import RollingOptions, roll
 
     with _run(shell, "restart", **options) as run:
         roll(run, nodes, RollingOptions(wait))
@@ -223,8 +223,8 @@ def _install(
     backups: Path,
     **options: Any,
 ) -> None:
-    from dynamo.hosts.rolling import RollingOptions, roll
-    from dynamo.hosts.wheels import read_wheel
+    from dynamo.operations.hosts.rolling import RollingOptions, roll
+    from dynamo.operations.hosts.wheels import read_wheel
 
     with _run(shell, action, **options) as run:
         roll(run, nodes, RollingOptions(wait, read_wheel(wheel), backups))
@@ -267,8 +267,8 @@ def _run(
     shell: Shell, action: str, user: str | None, skip: tuple[str, ...], dry_run: bool, yes: bool
 ) -> Iterator[Run]:
     """Yield a run, and print its outcome."""
-    from dynamo.hosts.ring import Ring
-    from dynamo.hosts.run import Options, Run
+    from dynamo.operations.hosts.ring import Ring
+    from dynamo.operations.hosts.run import Options, Run
 
     options = Options(action, (user,) if user else ("", "root"), skip, dry_run)
     with _interrupted_by_signals(), Run(options, Ring(shell.connection), _Reporter(shell)) as run:

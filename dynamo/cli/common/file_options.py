@@ -9,9 +9,9 @@ from typing import Any
 import click
 
 from dynamo.cli.common.shared import Function
-from dynamo.datafiles.cells import TYPES
-from dynamo.datafiles.escapes import STYLES
-from dynamo.datafiles.rows import RECORD_SIZE_MAX, ReadOptions
+from dynamo.operations.bulk.formats.cells import TYPES
+from dynamo.operations.bulk.formats.escapes import STYLES
+from dynamo.operations.bulk.formats.rows import RECORD_SIZE_MAX, ReadOptions
 
 MAX_RECORD_MB = click.option(
     "--max-record-mb",

@@ -144,8 +144,8 @@ def find(transport: AdminTransport, key: str, command: str) -> tuple[LocalRing, 
 
 def _files() -> list[_NodeFile]:
     """Return the nearby files of nodes that listen on loopback."""
-    from dynamo.configfiles.admin_key import find_admin_key
     from dynamo.net.key_files import SecretFileError
+    from dynamo.operations.configfiles.admin_key import find_admin_key
     from dynamo.server.config import ConfigError, load
     from dynamo.server.security.initial_keys import is_loopback
 

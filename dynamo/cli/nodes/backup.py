@@ -26,7 +26,7 @@ from dynamo.client.formatting import (
 from dynamo.core.base import reports
 
 if TYPE_CHECKING:
-    from dynamo.backups.fetch import FetchResult
+    from dynamo.operations.backups.fetch import FetchResult
 
 
 @command(
@@ -85,7 +85,7 @@ def backup(
 
     Backups contain the cluster secret, so protect them as you do the nodes.
     """
-    from dynamo.backups.fetch import FetchOptions, FetchResult, fetch_backups
+    from dynamo.operations.backups.fetch import FetchOptions, FetchResult, fetch_backups
 
     for flag, value in (("--keep", keep), ("--full", full), ("--mib-per-s", mib_per_s)):
         if value and not fetch:
@@ -213,13 +213,13 @@ def _print_success(shell: Shell, result: FetchResult, fetch: bool) -> None:
 
 
 def _period_json(notes: Sequence[reports.BackupNote]) -> dict[str, int] | None:
-    from dynamo.server.backups.manifest import period_of
+    from dynamo.server.snapshots.manifest import period_of
 
     return dict(zip(("from_ms", "to_ms"), period_of(notes), strict=True)) if notes else None
 
 
 def _period_text(notes: Sequence[reports.BackupNote]) -> str:
-    from dynamo.server.backups.manifest import period_of
+    from dynamo.server.snapshots.manifest import period_of
 
     first, last = (time_text(at_ms / 1000) for at_ms in period_of(notes))
     if first == last:
@@ -236,8 +236,8 @@ def verify(shell: Shell, directory: Path) -> int:
     their checksums. Exits with 5 if the backup is corrupt, does not cover every partition, or mixes
     different runs. Exits with 1 if this machine could not check all of it.
     """
-    from dynamo.backups.sets import verify_backup
-    from dynamo.backups.stores import find_stores
+    from dynamo.operations.backups.sets import verify_backup
+    from dynamo.operations.backups.stores import find_stores
     from dynamo.storage.engines import EngineMissing, require_engine
 
     try:

@@ -164,7 +164,7 @@ def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
 
     FILE defaults to dynamo.toml. Exits with 2 if a file is invalid or the files disagree.
     """
-    from dynamo.configfiles.stored_settings import check_startable
+    from dynamo.operations.configfiles.stored_settings import check_startable
     from dynamo.server.config import ConfigError, load
     from dynamo.server.startup.memory_check import memory_problem
 
@@ -233,8 +233,8 @@ def _print_checked(
 
 def _stored_differences(settings: Settings) -> list[str]:
     """Describe the settings that differ from those in the node's data directory."""
-    from dynamo.configfiles.stored_settings import read_stored
     from dynamo.core.cluster import fixed_settings
+    from dynamo.operations.configfiles.stored_settings import read_stored
 
     label, stored, _ = read_stored(settings)
     if label != settings.label:
@@ -440,7 +440,7 @@ def init(
 
 
 def _check_auth(auth: bool | None, hosts: list[str], join: Path | None) -> None:
-    from dynamo.configfiles.addresses import is_local_host
+    from dynamo.operations.configfiles.addresses import is_local_host
 
     if auth is not None and join is not None:
         raise click.UsageError(

@@ -14,9 +14,9 @@ from dynamo.cli.common.platforms import require_posix
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.nodes import config_steps
 from dynamo.client.formatting import join_words
-from dynamo.configfiles import joining, members, new_ring
-from dynamo.configfiles.addresses import Files, PlacementError, port_of
-from dynamo.configfiles.host_zones import layout_warnings
+from dynamo.operations.configfiles import joining, members, new_ring
+from dynamo.operations.configfiles.addresses import Files, PlacementError, port_of
+from dynamo.operations.configfiles.host_zones import layout_warnings
 
 SCATTER_WIDTH = 4  # for --nodes-per-host; measured in docs/reference/performance.md
 
@@ -43,7 +43,7 @@ def write(
 def write_copy(shell: Shell, directory: Path, backup: Path, **options: Any) -> None:
     """Configure a separate ring for a backup, then print how to restore it."""
     require_posix("dynamo config init --from-backup")
-    from dynamo.configfiles import from_backup
+    from dynamo.operations.configfiles import from_backup
 
     with _usage_errors():
         copy = from_backup.write_copy(shell.connection, directory, backup, **options)

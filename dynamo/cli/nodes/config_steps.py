@@ -13,14 +13,14 @@ from dynamo.admin.suggest import shell_word
 from dynamo.cli.common.shared import Shell
 from dynamo.client.formatting import escaped, join_words
 from dynamo.client.options import DEFAULT_URL
-from dynamo.configfiles.addresses import Files, MemberAddresses, host_of, is_local_host
-from dynamo.configfiles.joining import Joiners
-from dynamo.configfiles.members import RewrittenMembers
-from dynamo.configfiles.new_ring import WrittenRing
-from dynamo.configfiles.templates import ADMIN_FILE
+from dynamo.operations.configfiles.addresses import Files, MemberAddresses, host_of, is_local_host
+from dynamo.operations.configfiles.joining import Joiners
+from dynamo.operations.configfiles.members import RewrittenMembers
+from dynamo.operations.configfiles.new_ring import WrittenRing
+from dynamo.operations.configfiles.templates import ADMIN_FILE
 
 if TYPE_CHECKING:
-    from dynamo.backups.layout import BackupLayout
+    from dynamo.operations.backups.layout import BackupLayout
 
 NO_KEYS = "The ring has no access keys, so every account on this machine can read and change it."
 
@@ -81,7 +81,7 @@ def print_copy(
     shell: Shell, files: Files, layout: BackupLayout, keys: bool, notes: list[str]
 ) -> None:
     """Print the steps that restore a backup into the new ring."""
-    from dynamo.backups.restore_job import COPY_PROCEDURE
+    from dynamo.operations.backups.restore_job import COPY_PROCEDURE
 
     directory, url = next(iter(files)).parent, _url_of(files)
     notes = [*notes, *_key_notes(layout, directory, keys)]

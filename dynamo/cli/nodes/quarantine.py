@@ -121,8 +121,8 @@ def _check_synced(survey: Survey, holders: list[KeyHolder]) -> None:
 
 def _export(shell: Shell, survey: Survey, holders: list[KeyHolder], outdated: bool) -> bool:
     """Print the keys and the advice for each holder. Return whether there are any keys."""
-    from dynamo.bulk.records import format_line
-    from dynamo.bulk.streams import open_stdout
+    from dynamo.operations.bulk.records import format_line
+    from dynamo.operations.bulk.streams import open_stdout
 
     keys = deletes = 0
     with open_stdout() as write:

@@ -18,7 +18,7 @@ from dynamo.cli.nodes.node import CONFIG
 from dynamo.client.formatting import duration_text, plural
 
 if TYPE_CHECKING:
-    from dynamo.backups.restore_job import RestoreJob
+    from dynamo.operations.backups.restore_job import RestoreJob
     from dynamo.server.config import Settings
 
 OWN_RING = (
@@ -74,9 +74,9 @@ def restore(
     the keys, or for staging or a drill, configure a separate ring with `dynamo config init
     --from-backup`, and restore every node before you start any. The two rings cannot connect.
     """
-    from dynamo.backups.restore import load_settings, part_of
-    from dynamo.backups.restore_job import RestoreJob
-    from dynamo.server.backups.manifest import BackupError
+    from dynamo.operations.backups.restore import load_settings, part_of
+    from dynamo.operations.backups.restore_job import RestoreJob
+    from dynamo.server.snapshots.manifest import BackupError
 
     try:
         settings = load_settings(config, backup)
@@ -104,7 +104,7 @@ def restore(
 
 
 def _print_result(shell: Shell, job: RestoreJob, dry_run: bool) -> None:
-    from dynamo.backups.restore import has_moved
+    from dynamo.operations.backups.restore import has_moved
 
     settings = job.settings
     age = duration_text(max(0.0, time.time() - job.note["wall_ms"] / 1000))

@@ -11,10 +11,6 @@ import click
 from dynamo.admin.consequences import OTHER_RING
 from dynamo.admin.errors import Refused
 from dynamo.admin.repair import LossRecovery
-from dynamo.bulk import records
-from dynamo.bulk.rollback import CREATE, EXPIRE, NEW, OVERWRITE, KeySelection
-from dynamo.bulk.rollback_job import RollbackJob, open_rollback, select_keys
-from dynamo.bulk.rollback_source import RollbackSource
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.file_options import MAX_RECORD_MB
@@ -22,7 +18,11 @@ from dynamo.cli.common.shared import BUCKET, GROUP, Shell, allow, command, repea
 from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import escaped, join_words, key_json, key_text, plural, time_text
 from dynamo.core.base.sort_keys import SortKey
-from dynamo.datafiles.rows import RECORD_SIZE_MAX
+from dynamo.operations.bulk import records
+from dynamo.operations.bulk.formats.rows import RECORD_SIZE_MAX
+from dynamo.operations.bulk.rollback import CREATE, EXPIRE, NEW, OVERWRITE, KeySelection
+from dynamo.operations.bulk.rollback_job import RollbackJob, open_rollback, select_keys
+from dynamo.operations.bulk.rollback_source import RollbackSource
 
 KEYS_LISTED = 1_000
 _ACTIONS = {

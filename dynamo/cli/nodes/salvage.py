@@ -7,19 +7,19 @@ from typing import Any
 
 import click
 
-from dynamo.backups.keys import SalvageTotals
-from dynamo.backups.layout import absent_members
-from dynamo.backups.salvage import UnreadableData, salvage_store
-from dynamo.backups.stores import find_stores
-from dynamo.bulk.records import key_field, key_label
-from dynamo.bulk.salvage import salvage_keys
-from dynamo.bulk.streams import open_stdout
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import join_words, key_json, key_text, plural, size_text
 from dynamo.core.base import spaces
 from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster.ring import split_key
+from dynamo.operations.backups.keys import SalvageTotals
+from dynamo.operations.backups.layout import absent_members
+from dynamo.operations.backups.salvage import UnreadableData, salvage_store
+from dynamo.operations.backups.stores import find_stores
+from dynamo.operations.bulk.records import key_field, key_label
+from dynamo.operations.bulk.salvage import salvage_keys
+from dynamo.operations.bulk.streams import open_stdout
 
 LISTED_MAX = 5  # ranges and keys that are listed, of each kind
 # The name of each storage space in text and in JSON.

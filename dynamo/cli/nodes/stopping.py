@@ -137,7 +137,7 @@ def _check(shell: Shell, settings: Settings) -> None:
 
 
 def _admin_key(settings: Settings) -> str:
-    from dynamo.configfiles.admin_key import find_admin_key
+    from dynamo.operations.configfiles.admin_key import find_admin_key
 
     if (file := find_admin_key(settings)) is None:
         raise Refused(

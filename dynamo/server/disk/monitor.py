@@ -11,9 +11,9 @@ from pathlib import Path
 
 from dynamo.core.base import reports
 from dynamo.core.node import Node
-from dynamo.server.backups.space import disk_id
 from dynamo.server.disk.forecast import DiskHistory, Sample
 from dynamo.server.disk.reclaim import StoreFiles
+from dynamo.server.snapshots.space import disk_id
 from dynamo.storage.disk_store import DiskStore
 from dynamo.storage.engines import SQLITE
 from dynamo.storage.space_policy import default_reserve

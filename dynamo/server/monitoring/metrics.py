@@ -28,10 +28,10 @@ from dynamo.core.base import reports
 from dynamo.core.base.messages import EMPTY, FILLING
 from dynamo.core.node import Node
 from dynamo.core.version import VERSION
-from dynamo.server.backups import last_backup
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import Settings
 from dynamo.server.monitoring.timing import BOUNDS_MS, Histogram, RequestStats
+from dynamo.server.snapshots import last_backup
 
 Family = tuple[str, str, str, list[list[Any]]]
 

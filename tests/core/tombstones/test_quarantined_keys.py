@@ -13,7 +13,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from dynamo.bulk.records import parse_line
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.client.encoding.codec import AUTO
@@ -21,6 +20,7 @@ from dynamo.core.base.spaces import ASIDE, META
 from dynamo.core.cluster import ring
 from dynamo.core.rows.quarantine import quarantine_row
 from dynamo.core.values.records import HintRow, encode_record
+from dynamo.operations.bulk.records import parse_line
 from tests.support.commands import Out
 from tests.support.fakes.faulty_ring import DUPLICATE, FaultyFakeRing, run_twice
 from tests.support.rings.manual.removed_node import NEW, ring_with_removed

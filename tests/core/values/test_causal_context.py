@@ -5,12 +5,12 @@ from itertools import permutations
 
 import pytest
 
-from dynamo.bulk.crdt_states import reissued
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import causal_context as cc
 from dynamo.core.values import crdt, packed
 from dynamo.core.values.causal_context import CausalContext
 from dynamo.core.values.crdt import ADD, COUNTER, INCREMENT, REMOVE, SET, CrdtState
+from dynamo.operations.bulk.crdt_states import reissued
 
 A, B, C = (bytes([x]) * 12 for x in b"abc")
 EXPIRING = frozenset({(cc.SINCE, 1, 0)})

@@ -5,9 +5,9 @@ import time
 from contextlib import contextmanager
 
 from dynamo.admin import connect
-from dynamo.console.app import serve_console
-from dynamo.console.monitor import Monitor
-from dynamo.web.serving import LOOPBACK, listen
+from dynamo.frontends.asgi.serving import LOOPBACK, listen
+from dynamo.frontends.console.app import serve_console
+from dynamo.frontends.console.monitor import Monitor
 from tests.support.fakes.admin_ring import AdminFakeRing
 
 

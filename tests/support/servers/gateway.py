@@ -8,8 +8,8 @@ from typing import Any
 from urllib.parse import quote
 
 import dynamo
-from dynamo.gateway.app import Gateway
-from dynamo.web.serving import LOOPBACK, listen, serve_in_thread
+from dynamo.frontends.asgi.serving import LOOPBACK, listen, serve_in_thread
+from dynamo.frontends.gateway.app import Gateway
 from tests.support.servers.http_client import Reply, fetch
 
 NO_BODY: Any = object()

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import dynamo
-from dynamo.gateway.app import Gateway
-from dynamo.gateway.redis.listener import RedisSettings
-from dynamo.web.serving import LOOPBACK, listen
+from dynamo.frontends.asgi.serving import LOOPBACK, listen
+from dynamo.frontends.gateway.app import Gateway
+from dynamo.frontends.gateway.redis.listener import RedisSettings
 from tests.support.servers.gateway import running
 
 

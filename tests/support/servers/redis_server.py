@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from dynamo.embedded.processes import free_ports
-from dynamo.web.serving import LOOPBACK
+from dynamo.frontends.asgi.serving import LOOPBACK
 
 VERSION = "7.0"  # other versions have other options, and word some errors differently
 ATTEMPTS = 5  # another process can take a free port first
