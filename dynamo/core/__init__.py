@@ -7,10 +7,11 @@ randomness are arguments, so the simulator can replay any history from a seed (N
     node          the step, which uses `components`, `inbox` and `background`
     admin         status queries and cluster changes
     rebalancing   moving partitions between nodes
-    antientropy   syncing replicas with Merkle trees
+    antientropy   syncing replicas with Merkle trees, and scrubbing
     tombstones    garbage collection of deleted and expired rows
+    recovery      old, cloned and removed disks, and their quarantine
     coordinator   client requests
-    safety        Paxos for moves, rollback and clone detection, scrubbing
+    paxos         the votes on a change of ownership
     hints         hinted handoff
     rows          the local replica
     cluster       membership, ownership and failure detection
@@ -36,8 +37,9 @@ PACKAGES = (
     "rebalancing",
     "antientropy",
     "tombstones",
+    "recovery",
     "coordinator",
-    "safety",
+    "paxos",
     "hints",
     "rows",
     "cluster",

@@ -55,6 +55,7 @@ from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.exchange_replies import ExchangeReplies
 from dynamo.core.antientropy.loss_outcome import LossOutcomes
 from dynamo.core.antientropy.lost_rows import LostRows
+from dynamo.core.antientropy.scrub import Scrub
 from dynamo.core.base.background_requests import REQUEST_ID_BITS
 from dynamo.core.base.frames import IDENT_BITS
 from dynamo.core.base.node_context import NodeContext
@@ -102,23 +103,22 @@ from dynamo.core.coordinator.watching import Watching
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
+from dynamo.core.paxos.acceptor import Acceptor, Ballots
 from dynamo.core.rebalancing.moves import Moves
 from dynamo.core.rebalancing.row_handover import RowHandover
+from dynamo.core.recovery.duplicates import DuplicateDetector
+from dynamo.core.recovery.marks import SweepMarks
+from dynamo.core.recovery.quarantined_keys import QuarantinedKeys
+from dynamo.core.recovery.returned_nodes import ReturnedNodes
+from dynamo.core.recovery.returning import ReturnCheck
+from dynamo.core.recovery.rollback import RollbackDetector
+from dynamo.core.recovery.row_gate import RowGate
 from dynamo.core.rows import old_formats
 from dynamo.core.rows.expiry_rebuild import ExpiryRebuilder
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.tree_rebuild import TreeRebuilder
-from dynamo.core.safety.duplicates import DuplicateDetector
-from dynamo.core.safety.paxos import Acceptor, Ballots
-from dynamo.core.safety.rollback import RollbackDetector
-from dynamo.core.safety.scrub import Scrub
 from dynamo.core.tombstones.collection import TombstoneGC
-from dynamo.core.tombstones.marks import SweepMarks
-from dynamo.core.tombstones.quarantined_keys import QuarantinedKeys
 from dynamo.core.tombstones.release import ValueRelease
-from dynamo.core.tombstones.returned_nodes import ReturnedNodes
-from dynamo.core.tombstones.returning import ReturnCheck
-from dynamo.core.tombstones.row_gate import RowGate
 from dynamo.core.write_pause import WritePause
 
 

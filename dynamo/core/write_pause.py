@@ -30,7 +30,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hint_delivery import OF_HINTS
-from dynamo.core.tombstones.marks import SweepMarks
+from dynamo.core.recovery.marks import SweepMarks
 
 # The messages that a paused node handles. Their handlers promise nothing, and store no row or check
 # for space first. Any other message is ignored, and its sender retries it.

@@ -8,7 +8,7 @@ from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
-from dynamo.core.safety.rollback import BEAT_ROUNDS
+from dynamo.core.recovery.rollback import BEAT_ROUNDS
 from dynamo.sim.hardware.network import across
 from tests.support.rings.simulated.faults import FaultSimulatedRing
 

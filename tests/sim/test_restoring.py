@@ -7,8 +7,8 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import IDS, OBJECTS
 from dynamo.core.cluster import ring
-from dynamo.core.tombstones.compared_rows import OUTDATED, ComparedRows, Difference
-from dynamo.core.tombstones.returning import ReturnCheck
+from dynamo.core.recovery.compared_rows import OUTDATED, ComparedRows, Difference
+from dynamo.core.recovery.returning import ReturnCheck
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 from dynamo.sim.checkers import crdts

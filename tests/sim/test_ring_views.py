@@ -12,7 +12,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import IDS, RING
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
-from dynamo.core.safety.paxos import AcceptorState
+from dynamo.core.paxos.rules import AcceptorState
 from dynamo.sim import Ring
 from dynamo.sim.checkers.acks import AckChecker
 from dynamo.sim.checkers.disks import DotChecker

@@ -28,9 +28,9 @@ from dynamo.core.cluster.hosts import find_shared_hosts
 from dynamo.core.cluster.items import LEFT, REMOVED, STATUS_NAMES
 from dynamo.core.cluster.membership_ops import MembershipOp, PeerState
 from dynamo.core.cluster.planner import Owners, Quota
+from dynamo.core.paxos.rules import next_owners
 from dynamo.core.quorum import levels
 from dynamo.core.quorum.sites import can_move
-from dynamo.core.safety.paxos import next_owners
 
 SHOWN_MAX = 12  # messages of each kind; the rest are counted
 PARTITIONS_PER_MEMBER = 30  # partition replicas per member needed for an even distribution

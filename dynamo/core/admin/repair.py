@@ -25,13 +25,13 @@ from typing import Any
 
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.loss_outcome import LossOutcomes
+from dynamo.core.antientropy.scrub import Scrub
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.rows.replica import Replica
-from dynamo.core.safety.scrub import Scrub
 
 RATE_MIN = 1_000
 LOST_MAX = 1_000  # keys listed per reply

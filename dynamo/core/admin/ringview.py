@@ -19,8 +19,8 @@ from dynamo.core.cluster.failure_detector import DOWN, UP
 from dynamo.core.cluster.goals import TaskProgress, task_id, task_progress
 from dynamo.core.cluster.items import STATUS_NAMES, Task
 from dynamo.core.cluster.membership_ops import PeerState, op_of, staged_ops
+from dynamo.core.paxos.rules import next_owners
 from dynamo.core.quorum.sites import can_move
-from dynamo.core.safety.paxos import next_owners
 
 # For each node that is down, how many of the given partitions still need to sync with it.
 Missed = Callable[[Iterable[int]], dict[str, int]]

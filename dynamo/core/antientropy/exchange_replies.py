@@ -17,9 +17,9 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.store import Row
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.flow_control import PAGE_BYTES, BackgroundSender
+from dynamo.core.recovery.sync_status import SyncStatus
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.trees import GROUP_BYTES, unequal
-from dynamo.core.safety.sync_status import SyncStatus
 from dynamo.core.values.records import CHECKSUM_BYTES
 
 SPANS_MAX = 64  # maximum ranges per page; each costs a seek

@@ -47,9 +47,9 @@ from dynamo.core.base.storage_keys import partitions_between
 from dynamo.core.base.trust import CORRUPTION, CURRENT
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
+from dynamo.core.recovery.returning import ReturnCheck
 from dynamo.core.rows.expiry_rebuild import ExpiryRebuilder
 from dynamo.core.rows.replica import Replica
-from dynamo.core.tombstones.returning import ReturnCheck
 
 NAMES = {
     OBJECTS: "keys",

@@ -23,19 +23,12 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership, OwnershipTable
+from dynamo.core.paxos import rules
+from dynamo.core.paxos.acceptor import Acceptor, ownership_in
+from dynamo.core.paxos.rules import ATTEMPT_MS, BEHIND, NO, UNSYNCED, YES, PaxosAttempt
 from dynamo.core.quorum import sites
 from dynamo.core.quorum.sites import Names, SiteQuorum
 from dynamo.core.rows.replica import Replica
-from dynamo.core.safety import paxos as rules
-from dynamo.core.safety.paxos import (
-    ATTEMPT_MS,
-    BEHIND,
-    NO,
-    UNSYNCED,
-    YES,
-    Acceptor,
-    PaxosAttempt,
-)
 
 BACKOFF_MS, BACKOFF_MS_MAX = 50, 5_000
 REPROPOSAL_MS = 3 * BACKOFF_MS_MAX
@@ -531,7 +524,7 @@ class MoveDriver:
                 self._send_ownership(name, move.partition, move.task.ownership, move.req)
 
     def on_registered(self, sender: str, message: m.Registered, sent_at_ms: int) -> None:
-        ownership = rules.ownership_in(self._cluster, message)
+        ownership = ownership_in(self._cluster, message)
         req, partition = message.req, message.arc
         self._cluster.adopt(partition, ownership)
         move = self.active.get(partition)

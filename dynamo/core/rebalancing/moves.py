@@ -34,10 +34,10 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP, FailureDetector
 from dynamo.core.cluster.goals import is_at_goal
 from dynamo.core.cluster.ring import COPYING, SWITCHED, Ownership, OwnershipTable
+from dynamo.core.paxos import rules
+from dynamo.core.paxos.rules import NO, UNSYNCED
 from dynamo.core.quorum.sites import changed_site
 from dynamo.core.rebalancing.driving import RESEND_MS, Move, MoveDriver, MoveTask
-from dynamo.core.safety import paxos as rules
-from dynamo.core.safety.paxos import NO, UNSYNCED
 
 # A move is reported as stalled after this many attempts, or this long without progress in one.
 STALLED_TRIES, STALLED_TRY_MS = 6, 60_000

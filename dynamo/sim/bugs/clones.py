@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo.core.safety.duplicates import DuplicateDetector
+from dynamo.core.recovery.duplicates import DuplicateDetector
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import scenario_with
 

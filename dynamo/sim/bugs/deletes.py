@@ -11,12 +11,12 @@ from dynamo.core.base.trust import CURRENT, DiskTrust
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hint_index import HintIndex
+from dynamo.core.recovery.marks import SweepMarks
+from dynamo.core.recovery.returning import ReturnCheck
+from dynamo.core.recovery.sync_status import SyncStatus
 from dynamo.core.rows.expiry_index import DELETED
 from dynamo.core.rows.retired_actors import RetiredActors
-from dynamo.core.safety.sync_status import SyncStatus
 from dynamo.core.tombstones.collection import TombstoneGC, _Page, _Sweep
-from dynamo.core.tombstones.marks import SweepMarks
-from dynamo.core.tombstones.returning import ReturnCheck
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.runs.profiles import deletes, returns

@@ -15,9 +15,9 @@ from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.node import Node
+from dynamo.core.recovery.rollback import RollbackDetector
 from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
-from dynamo.core.safety.rollback import RollbackDetector
 from dynamo.core.values import dvv
 from dynamo.core.values.records import tree_hash
 from dynamo.sim.bugs.decisions import replace_whole_row

@@ -10,15 +10,15 @@ from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.ring import SWITCHED, Ownership
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.routing import Routing
+from dynamo.core.paxos import rules as paxos
+from dynamo.core.paxos.rules import AcceptorState, PaxosAttempt
 from dynamo.core.quorum import sites
 from dynamo.core.quorum.write_quorum import WriteQuorum
 from dynamo.core.rebalancing.driving import AGREE, Move, MoveDriver, MoveTask
 from dynamo.core.rebalancing.moves import Moves
 from dynamo.core.rebalancing.row_handover import RowHandover
+from dynamo.core.recovery.sync_status import SyncStatus
 from dynamo.core.rows.trees import MerkleTrees
-from dynamo.core.safety import paxos
-from dynamo.core.safety.paxos import AcceptorState, PaxosAttempt
-from dynamo.core.safety.sync_status import SyncStatus
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import (
     CONTESTED,

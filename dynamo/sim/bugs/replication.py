@@ -27,11 +27,11 @@ from dynamo.core.hints.hint_index import HintIndex
 from dynamo.core.hints.hints import Hints
 from dynamo.core.node import Node
 from dynamo.core.rebalancing.row_handover import RowHandover
+from dynamo.core.recovery.rollback import RollbackDetector
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.tree_rebuild import BOOT_KEY, TreeRebuilder
 from dynamo.core.rows.trees import MerkleTrees
-from dynamo.core.safety.rollback import RollbackDetector
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, tree_hash
 from dynamo.sim.bugs.registry import BugRegistry, Patcher

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from dynamo.core.base.spaces import ASIDE, HINTS, META, OBJECTS, RING
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
+from dynamo.core.recovery import marks
 from dynamo.core.rows.disk_reserve import AMPLE_SHARE
-from dynamo.core.tombstones import marks
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.checkers.checker import Changes, Checker

@@ -21,8 +21,8 @@ import msgspec
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster.items import IN, KINDS, LEAVING, LEFT, REMOVED, UNKNOWN, DesiredStatus
 from dynamo.core.cluster.ring import DONE, SWITCHED, Ownership
+from dynamo.core.paxos.rules import AcceptorState
 from dynamo.core.quorum.levels import quorum
-from dynamo.core.safety.paxos import AcceptorState
 from dynamo.sim.checkers.checker import Changes, Checker
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Disk, Host

@@ -43,11 +43,11 @@ from dynamo.core.coordinator.writes import Writes
 from dynamo.core.hints import hints
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
+from dynamo.core.paxos.acceptor import Acceptor
 from dynamo.core.rebalancing.row_handover import RowHandover
 from dynamo.core.rows import deleted_spans, retired_actors
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.tree_rebuild import TreeRebuilder
-from dynamo.core.safety.paxos import Acceptor
 from dynamo.sim.hardware.slow_pages import WAIT_US, SlowLoader
 
 Roll = Callable[[], bool]

@@ -19,8 +19,8 @@ from dynamo.core.base.row_budget import RowBudget
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.coordinator.requests import response_values
+from dynamo.core.recovery.compared_rows import OUTDATED, ComparedRows
 from dynamo.core.rows.quarantine import has_live_value, split_outdated, without_covered
-from dynamo.core.tombstones.compared_rows import OUTDATED, ComparedRows
 from dynamo.core.values import dvv
 from dynamo.core.values.visible import visible_values
 from dynamo.sim.admin.inspector import AdminEndpoint

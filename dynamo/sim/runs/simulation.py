@@ -24,8 +24,8 @@ import traceback
 from contextlib import suppress
 from dataclasses import dataclass
 
+from dynamo.core.antientropy.scrub import Scrub
 from dynamo.core.base.frames import DelayEstimator
-from dynamo.core.safety.scrub import Scrub
 from dynamo.sim.admin.operators import Operator, Step, StepRunner
 from dynamo.sim.checkers.crdts import crdt_checker
 from dynamo.sim.checkers.handoff import HandoffChecker

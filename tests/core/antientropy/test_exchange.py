@@ -13,7 +13,7 @@ from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
-from dynamo.core.safety.paxos import ABSTAIN_MS
+from dynamo.core.paxos.rules import ABSTAIN_MS
 from tests.support.rings.manual.base import ManualRing
 
 

@@ -5,8 +5,8 @@ from itertools import combinations, pairwise, product
 import pytest
 
 from dynamo.core.base.config import Config
+from dynamo.core.paxos.rules import next_owners, next_step
 from dynamo.core.quorum import levels, sites
-from dynamo.core.safety.paxos import next_owners, next_step
 
 CONFIG = Config()
 NODES = {f"{site[0]}{i}": site for site in ("eu", "us", "ap") for i in range(1, 6)}

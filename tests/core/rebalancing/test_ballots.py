@@ -6,7 +6,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
-from dynamo.core.safety import paxos
+from dynamo.core.paxos import rules as paxos
 from tests.support.rings.manual.moving import STAGES, MovingManualRing
 
 

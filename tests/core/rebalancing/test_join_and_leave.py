@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
+from dynamo.core.paxos.rules import ABSTAIN_MS
 from dynamo.core.quorum.levels import quorum
-from dynamo.core.safety.paxos import ABSTAIN_MS
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.manual.moving import MovingManualRing
 

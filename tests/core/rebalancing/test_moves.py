@@ -13,10 +13,10 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, IN, OUT, REMOVED, DesiredStatus, Goal
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
+from dynamo.core.paxos import rules as paxos
 from dynamo.core.quorum import sites
 from dynamo.core.rebalancing import moves
 from dynamo.core.rows import tree_rebuild
-from dynamo.core.safety import paxos
 from dynamo.core.values.crdt import COUNTER, INCREMENT
 from dynamo.storage.memory import MemoryStore
 from tests.support.rings.manual.base import ManualRing

@@ -17,7 +17,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
-from dynamo.core.safety import paxos
+from dynamo.core.paxos import rules as paxos
 from tests.support.repetitions import slow_after
 from tests.support.rings.manual.moving import MovingManualRing
 

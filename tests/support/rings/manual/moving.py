@@ -9,7 +9,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
-from dynamo.core.safety import paxos
+from dynamo.core.paxos import rules as paxos
 from tests.support.rings.manual.base import ManualRing
 
 # For each stage of a move, a predicate that matches the messages that its driver sends.

@@ -7,7 +7,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.items import REMOVED, Boot, DesiredStatus
 from dynamo.core.cluster.ring import COPYING, DONE
-from dynamo.core.safety import duplicates as d
+from dynamo.core.recovery import duplicates as d
 from tests.support.rings.manual.duplicates import DuplicatesManualRing
 
 

@@ -11,8 +11,7 @@ from dynamo.core.cluster.gossip import NEWS
 from dynamo.core.cluster.items import FORCED, REMOVED, CollectionMark, DesiredStatus
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.releases import LEVEL
-from dynamo.core.safety import sync_status
-from dynamo.core.tombstones import quarantined_keys
+from dynamo.core.recovery import quarantined_keys, sync_status
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.manual.old_disks import purge, restore, run_until, write
 from tests.support.rings.manual.tombstones import collecting_ring

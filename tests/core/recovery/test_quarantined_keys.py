@@ -242,8 +242,8 @@ def test_hint_set_aside_by_an_older_release_is_listed() -> None:
 def test_listing_and_purging_are_paged_and_reject_a_bad_cursor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.PAGE_ROWS", 5)
-    monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.BATCH_KEYS", 7)
+    monkeypatch.setattr("dynamo.core.recovery.quarantined_keys.PAGE_ROWS", 5)
+    monkeypatch.setattr("dynamo.core.recovery.quarantined_keys.BATCH_KEYS", 7)
     manual_ring = ring_with_removed(("n5",), 1, partitions=1)
     manual_ring.reunite()
     quarantined = manual_ring.nodes["n5"].components.quarantined_keys

@@ -15,9 +15,9 @@ import pytest
 from dynamo.core.base.config import Config
 from dynamo.core.cluster import planner, ring
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
+from dynamo.core.paxos import rules as paxos
+from dynamo.core.paxos.rules import AHEAD, BEHIND, NO, NOTHING, YES, AcceptorState, PaxosAttempt
 from dynamo.core.quorum import sites
-from dynamo.core.safety import paxos
-from dynamo.core.safety.paxos import AHEAD, BEHIND, NO, NOTHING, YES, AcceptorState, PaxosAttempt
 
 CUR = ("a", "b", "c")
 ONE_SITE = sites.SiteMap("default", ("default",), {})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
-from dynamo.core.safety.rollback import BEAT_ROUNDS
+from dynamo.core.recovery.rollback import BEAT_ROUNDS
 from tests.support.rings.manual.base import ManualRing
 
 

@@ -14,8 +14,8 @@ import dynamo.sim
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, COMPARED, META, OBJECTS
 from dynamo.core.cluster.membership_ops import Refusal
-from dynamo.core.tombstones import last_contact, returning
-from dynamo.core.tombstones.marks import MARK_MAX
+from dynamo.core.recovery import last_contact, returning
+from dynamo.core.recovery.marks import MARK_MAX
 from dynamo.core.values import dvv
 from tests.support.repetitions import slow_after
 from tests.support.rings.manual.removed_node import (

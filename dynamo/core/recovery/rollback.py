@@ -56,10 +56,10 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import EPOCH_BITS, GROWN, Boot
 from dynamo.core.cluster.ring import FIRST_VER, Ownership
+from dynamo.core.paxos.acceptor import Ballots
 from dynamo.core.quorum.levels import quorum
+from dynamo.core.recovery.duplicates import DuplicateDetector
 from dynamo.core.rows.replica import Replica
-from dynamo.core.safety.duplicates import DuplicateDetector
-from dynamo.core.safety.paxos import Ballots
 
 WAIT_MS = 1_000
 BEAT_ROUNDS = 10

@@ -7,8 +7,8 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.base.trust import PEERS_REPLIED
 from dynamo.core.cluster.items import CONTESTED, Boot, merge_boots
+from dynamo.core.recovery.rollback import BEAT_ROUNDS, WAIT_MS, RollbackDetector
 from dynamo.core.rows.replica import Replica
-from dynamo.core.safety.rollback import BEAT_ROUNDS, WAIT_MS, RollbackDetector
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 from tests.support.rings.manual.base import ManualRing

@@ -37,6 +37,10 @@ from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import partition_range
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
+from dynamo.core.recovery.marks import SweepMarks
+from dynamo.core.recovery.returned_nodes import COMPARED_ALL
+from dynamo.core.recovery.returning import ReturnCheck
+from dynamo.core.recovery.sync_status import SyncStatus
 from dynamo.core.rows.quarantine import (
     clock_of,
     delete_quarantined,
@@ -45,10 +49,6 @@ from dynamo.core.rows.quarantine import (
     without_covered,
 )
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
-from dynamo.core.safety.sync_status import SyncStatus
-from dynamo.core.tombstones.marks import SweepMarks
-from dynamo.core.tombstones.returned_nodes import COMPARED_ALL
-from dynamo.core.tombstones.returning import ReturnCheck
 from dynamo.core.values import dvv
 from dynamo.core.values.touches import is_extension
 

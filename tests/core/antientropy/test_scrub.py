@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from dynamo.core.antientropy.scrub import SLICE_MS, SLICE_ROWS
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, HINTS, OBJECTS
-from dynamo.core.safety.scrub import SLICE_MS, SLICE_ROWS
 from tests.support.rings.manual.base import ManualRing
 
 

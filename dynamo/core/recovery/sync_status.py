@@ -53,10 +53,11 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.goals import concurrent_tasks
 from dynamo.core.cluster.items import LEFT
 from dynamo.core.cluster.ring import Ownership, OwnershipTable, partition_range
+from dynamo.core.paxos.acceptor import Ballots
+from dynamo.core.paxos.rules import AcceptorState
 from dynamo.core.quorum import sites
 from dynamo.core.rows.put_ids import IDS_PER_RESPONSE_MAX, PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
-from dynamo.core.safety.paxos import AcceptorState, Ballots
 
 FRESHNESS_MS = 5_000  # how long a peer's report counts. An unsynced replica asks twice a second
 

@@ -6,7 +6,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, META
-from dynamo.core.tombstones import row_gate
+from dynamo.core.recovery import row_gate
 from dynamo.sim import Ring
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.manual.old_disks import (
@@ -170,7 +170,7 @@ def test_a_repaired_store_serves_its_rows_until_it_meets_a_peer():
     ("action", "limit", "values"),
     [
         ("offer", "base.row_budget.STEP_BYTES", ["old k"]),
-        ("forget", "tombstones.quarantined_keys.BATCH_KEYS", []),
+        ("forget", "recovery.quarantined_keys.BATCH_KEYS", []),
     ],
 )
 def test_a_member_restores_or_purges_its_quarantined_keys_in_batches(

@@ -38,6 +38,15 @@ from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
 from dynamo.core.quorum.levels import default_r_w
+from dynamo.core.recovery.compared_rows import DORMANT, OUTDATED, RECENT, ComparedRows, Difference
+from dynamo.core.recovery.last_contact import LastContact
+from dynamo.core.recovery.returned_nodes import (
+    COMPARED_ALL,
+    COMPARING,
+    REPORT_MS,
+    RESTORED,
+    STATE_NAMES,
+)
 from dynamo.core.rows.quarantine import (
     clock_of,
     delete_quarantined,
@@ -48,15 +57,6 @@ from dynamo.core.rows.quarantine import (
     written_ms,
 )
 from dynamo.core.rows.replica import Replica
-from dynamo.core.tombstones.compared_rows import DORMANT, OUTDATED, RECENT, ComparedRows, Difference
-from dynamo.core.tombstones.last_contact import LastContact
-from dynamo.core.tombstones.returned_nodes import (
-    COMPARED_ALL,
-    COMPARING,
-    REPORT_MS,
-    RESTORED,
-    STATE_NAMES,
-)
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.core.values.touches import is_extension

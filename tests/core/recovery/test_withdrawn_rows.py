@@ -9,8 +9,8 @@ from dynamo.core.base.row_budget import BACKLOG_PAUSE_MS
 from dynamo.core.base.spaces import ASIDE, META, OBJECTS
 from dynamo.core.base.trust import DUPLICATE_LATER
 from dynamo.core.cluster.membership_ops import Refusal
+from dynamo.core.recovery import marks
 from dynamo.core.rows.quarantine import quarantine_row
-from dynamo.core.tombstones import marks
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.manual.old_disks import purge, restore, run_until, start_apart, write
 from tests.support.rings.manual.tombstones import collecting_ring
@@ -177,7 +177,7 @@ def test_health_shows_the_progress():
 
 @pytest.mark.thorough
 def test_the_quarantine_of_an_unsynced_partition_is_read_only_once(monkeypatch):
-    monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.RECHECK_MS", 100)
+    monkeypatch.setattr("dynamo.core.recovery.quarantined_keys.RECHECK_MS", 100)
     manual_ring = withdrawn_ring()
     manual_ring.isolate("n1")
     quarantined, store = (
@@ -251,8 +251,8 @@ def test_rewriting_slows_down_but_continues_while_compactions_are_behind(monkeyp
 
 def recovered_ring(monkeypatch) -> ManualRing:
     """Return a ring in which n1 has a complete quarantine, and resolves one key per request."""
-    monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.BATCH_KEYS", 1)
-    monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.RECHECK_MS", 100)
+    monkeypatch.setattr("dynamo.core.recovery.quarantined_keys.BATCH_KEYS", 1)
+    monkeypatch.setattr("dynamo.core.recovery.quarantined_keys.RECHECK_MS", 100)
     manual_ring = withdrawn_ring()
     assert_recovers(manual_ring)
     assert manual_ring.nodes["n1"].components.quarantined_keys.count == len(DELETED) + 1

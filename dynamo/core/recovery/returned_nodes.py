@@ -16,8 +16,8 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_prefix_of
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.recovery.marks import MARK_MAX, collected
 from dynamo.core.rows.replica import Replica
-from dynamo.core.tombstones.marks import MARK_MAX, collected
 from dynamo.core.values import dvv
 
 REPORT_MS = 5_000  # interval at which a removed node reports its quarantined keys

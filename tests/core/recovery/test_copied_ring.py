@@ -9,7 +9,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.items import EPOCH_BITS, GROWN
 from dynamo.core.node import Node
-from dynamo.core.safety.duplicates import ADDRESS_REPORT
+from dynamo.core.recovery.duplicates import ADDRESS_REPORT
 from tests.support.rings.manual.base import CLUSTER
 from tests.support.rings.manual.duplicates import DuplicatesManualRing
 

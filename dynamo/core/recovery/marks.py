@@ -53,10 +53,10 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import GROWN
 from dynamo.core.coordinator.requests import Operations
+from dynamo.core.recovery.outdated_rows import OutdatedRows
+from dynamo.core.recovery.row_gate import RowGate, mark_number
 from dynamo.core.rows.quarantine import EntryTest, written_ms
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
-from dynamo.core.tombstones.outdated_rows import OutdatedRows
-from dynamo.core.tombstones.row_gate import RowGate, mark_number
 from dynamo.core.values import dvv
 
 AHEAD = 1_000
