@@ -583,7 +583,7 @@ def test_every_package_has_quick_tests() -> None:
     assert packages_without_quick_tests([".".join(x.parts) for x in folders], ALL) == []
 
 
-def test_the_client_session_is_pure_so_that_the_simulator_may_use_it() -> None:
+def test_the_client_engine_is_pure_so_that_the_simulator_may_use_it() -> None:
     assert "dynamo.client.protocol.engine" in PRODUCT
     assert pure("dynamo.client.protocol.engine", PRODUCT)
 

@@ -93,11 +93,11 @@ class Flood:
         self.plan = plan
         self.rng = random.Random(plan.seed)
         self.rows: dict[int, Row] = {}
-        self.session = TimedEngine(plan.seeds, self.rng, max_in_flight=IN_FLIGHT_MAX)
-        self.session.refusals = []
+        self.engine = TimedEngine(plan.seeds, self.rng, max_in_flight=IN_FLIGHT_MAX)
+        self.engine.refusals = []
         self._fds: dict[int, str] = {}
         self._poll = select.epoll()
-        self.wires = Sockets(self.session, self._opened, self._closing)
+        self.wires = Sockets(self.engine, self._opened, self._closing)
         self._value = b"\x01" + b"v" * plan.size
         # The latest context of each key, so that writes do not accumulate as siblings.
         self._contexts: dict[bytes, bytes] = {}
@@ -125,7 +125,7 @@ class Flood:
             op = Op(m.Put, key, until_ms, params, context=context)
         op.waiter = int(late_s * 1_000)
         self._row().due += 1
-        self.session.submit(now_ms(), op)
+        self.engine.submit(now_ms(), op)
 
     def _turn(self, wait_s: float) -> None:
         """Flush requests, and wait up to `wait_s` for responses."""
@@ -141,9 +141,9 @@ class Flood:
 
     def _record(self) -> None:
         row = self._row()
-        row.refused_ms.update(self.session.refusals)
-        self.session.refusals.clear()
-        for op in self.session.take_completed():
+        row.refused_ms.update(self.engine.refusals)
+        self.engine.refusals.clear()
+        for op in self.engine.take_completed():
             if op.error is None:
                 row.ok += 1
                 row.ok_ms[op.ended_ms - op.started_ms + op.waiter] += 1
@@ -158,8 +158,8 @@ class Flood:
 
     def run(self) -> None:
         plan = self.plan
-        while self.session.ring is None:  # connect before measuring
-            self.session.discovery.start(now_ms())
+        while self.engine.ring is None:  # connect before measuring
+            self.engine.discovery.start(now_ms())
             self._turn(0.01)
         due = plan.began
         end = plan.began
@@ -181,9 +181,9 @@ class Flood:
                     break
                 self._turn(due - now if sent < BATCH else 0.0)
         until = time.monotonic() + plan.timeout_ms / 1_000 + DRAIN_S
-        while self.session.in_flight and time.monotonic() < until:
+        while self.engine.in_flight and time.monotonic() < until:
             self._turn(0.01)
-        self._row().late += self.session.in_flight
+        self._row().late += self.engine.in_flight
 
 
 @contextmanager

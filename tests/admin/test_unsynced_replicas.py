@@ -53,6 +53,7 @@ def ring():
         yield ring
 
 
+@pytest.mark.invariant("I29")
 @pytest.mark.quick
 def test_health_says_that_keys_are_unreadable_exactly_while_reads_fail(ring):
     kv = ring.client()

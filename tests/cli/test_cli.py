@@ -894,6 +894,7 @@ def survey_of(down: Collection[str] = (), **more: dict[str, Any]) -> Survey:
     return Survey(ring, answers)
 
 
+@pytest.mark.invariant("I31")
 @pytest.mark.parametrize(
     ("survey", "level", "expected"),
     [
@@ -924,6 +925,7 @@ def test_network_partition_is_distinguished_from_a_newly_started_node() -> None:
     assert len(survey_of(**started).sides()) == 1
 
 
+@pytest.mark.invariant("I30")
 def test_stopping_a_node_is_refused_if_it_would_break_the_write_quorum() -> None:
     from dynamo.admin.drain import check_safe_to_stop
 

@@ -40,15 +40,15 @@ class EngineHarness:
         """With `direct`, reads go straight to the replicas. Otherwise a node coordinates each read,
         which the failover tests rely on.
         """
-        self.session = Engine(seeds, random.Random(1), **options)
+        self.engine = Engine(seeds, random.Random(1), **options)
         if not direct:
-            self.session._direct.__class__ = NoDirectReads
+            self.engine._direct.__class__ = NoDirectReads
         self.now = 1_000
         self.refusing: list[str] = []  # addresses without a connection
         if ring:
             op = self.get()
             (_, asked) = self.sent()[0]
-            self.session.handle(self.now, A1, [ring_is(asked.req, MEMBERS)], TAG)
+            self.engine.handle(self.now, A1, [ring_is(asked.req, MEMBERS)], TAG)
             (_, message) = self.sent()[0]
             self.answer(A1, m.GetOk(message.req, b"", [], ["n1"]))
             assert self.ended() == [op]
@@ -58,44 +58,44 @@ class EngineHarness:
             more.pop("w", 0), more.pop("pw", 0), m.SLOPPY, 0, more.pop("value", b"v")
         )
         op = Op(m.Put, more.pop("key", KEY), self.now + timeout_ms, params, **more)
-        self.session.submit(self.now, op)
+        self.engine.submit(self.now, op)
         return op
 
     def get(self, timeout_ms: int = 900, **more: Any) -> Op:
         params = GetParams(more.pop("r", 0), more.pop("pr", 0), m.SLOPPY)
         op = Op(m.Get, more.pop("key", KEY), self.now + timeout_ms, params, **more)
-        self.session.submit(self.now, op)
+        self.engine.submit(self.now, op)
         return op
 
     def sent(self) -> list[tuple[str, Message]]:
         """Return the messages that the engine sends now."""
         out: list[tuple[str, Message]] = []
-        while frames := self.session.outgoing(self.now):
+        while frames := self.engine.outgoing(self.now):
             for address, messages in frames:
                 if address in self.refusing:
-                    self.session.unsent(self.now, address, messages)
+                    self.engine.unsent(self.now, address, messages)
                 else:
                     out += [(address, message) for message in messages]
         return out
 
     def answer(self, address: str, *messages: Message) -> None:
-        self.session.handle(self.now, address, messages)
+        self.engine.handle(self.now, address, messages)
 
     def answer_probe(self, address: str) -> None:
         """Respond to the RING request that precedes a write after a broken connection."""
         *_, probe = (x for to, x in self.sent() if to == address and type(x) is m.Ring)
-        self.session.handle(self.now, address, [ring_is(probe.req, MEMBERS)], TAG)
+        self.engine.handle(self.now, address, [ring_is(probe.req, MEMBERS)], TAG)
 
     def ended(self) -> list[Op]:
-        return self.session.take_completed()
+        return self.engine.take_completed()
 
     def wait(self, ms: int) -> None:
         """Advance time by `ms`, running each timer when it is due."""
         end = self.now + ms
-        while (due := self.session.next_due_ms()) <= end:
+        while (due := self.engine.next_due_ms()) <= end:
             assert due > self.now, "a session never asks to be called at once, again and again"
             self.now = due
-            self.session.tick(self.now)
+            self.engine.tick(self.now)
         self.now = end
 
     def ok(self, message: Message) -> Message:

@@ -86,6 +86,7 @@ def test_by_default_each_side_reads_only_keys_with_two_replicas_there_but_writes
         kv.put_many(dict.fromkeys(KEYS, "new"), context=None).check()
 
 
+@pytest.mark.invariant("C5")
 @pytest.mark.quick
 def test_a_read_is_degraded_exactly_if_it_lacks_a_quorum(five):
     kv = five.cut().small
@@ -102,6 +103,7 @@ def test_a_write_that_reaches_w_with_a_fallback_node_is_not_degraded(five):
         assert not written.degraded
 
 
+@pytest.mark.invariant("I22")
 @pytest.mark.quick
 def test_a_key_is_not_reported_missing_without_a_replica(five):
     kv = five.cut().small
@@ -266,6 +268,7 @@ def test_a_degraded_read_does_not_write_its_merge_back(three):
     assert len(kv.read("cart").siblings) == 2
 
 
+@pytest.mark.invariant("I22")
 @pytest.mark.quick
 @pytest.mark.parametrize("call", ENFORCED)
 def test_explicit_levels_and_conditional_calls_do_not_degrade(three, call):
@@ -275,6 +278,7 @@ def test_explicit_levels_and_conditional_calls_do_not_degrade(three, call):
     assert (kv["cart"], kv.get("new"), kv.ttl("cart")) == (["tea"], None, None)
 
 
+@pytest.mark.invariant("C5")
 @pytest.mark.quick
 def test_the_levels_of_a_bucket_do_not_degrade(three):
     three.client().bucket("reads").set_properties(r=2)

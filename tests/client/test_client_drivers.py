@@ -374,6 +374,7 @@ def test_quorum_unavailable_reports_required_and_alive_counts() -> None:
             kv.get("k")
 
 
+@pytest.mark.invariant("I21")
 def test_via_talks_to_one_node_only(ring: SocketFakeRing) -> None:
     _, host, port = ring.members[2]
     for via in ("n3", f"{host}:{port}"):

@@ -50,7 +50,7 @@ def test_requests_go_to_the_primary_replica_of_their_partition() -> None:
     owners = [[2, 1, 0], [0, 1, 2], [1, 2, 0], [3, 0, 1]] * 2
     harness.get()
     ring = ring_is(harness.sent()[0][1].req, MEMBERS, owners=owners)
-    harness.session.handle(harness.now, A1, [ring], TAG)
+    harness.engine.handle(harness.now, A1, [ring], TAG)
     harness.sent()
     for i in range(20):
         key = full_key(b"default", b"key%d" % i)
@@ -66,8 +66,8 @@ def test_operations_wait_for_the_ring_and_then_go_out_together() -> None:
     harness.get()
     (address, asked), *others = harness.sent()
     assert (address, type(asked), others) == (A1, m.Ring, [])
-    harness.session.handle(harness.now, A1, [ring_is(asked.req, MEMBERS)], TAG)
-    frames = harness.session.outgoing(harness.now)
+    harness.engine.handle(harness.now, A1, [ring_is(asked.req, MEMBERS)], TAG)
+    frames = harness.engine.outgoing(harness.now)
     assert [(a, [type(x) for x in batch]) for a, batch in frames] == [(A1, [m.Put, m.Get])]
 
 
@@ -86,15 +86,15 @@ def test_the_tag_of_the_first_ring_is_pinned() -> None:
     harness = EngineHarness(ring=False)
     harness.get()
     req = harness.sent()[0][1].req
-    assert harness.session.tag == NO_TAG
+    assert harness.engine.tag == NO_TAG
     frame = frames.encode_frame(TAG, "n1", 1, 5, [ring_is(req, MEMBERS)])
-    harness.session.receive(harness.now, A1, frame)
-    assert harness.session.tag == TAG
+    harness.engine.receive(harness.now, A1, frame)
+    assert harness.engine.tag == TAG
     req = harness.sent()[0][1].req
     foreign = frames.encode_frame(b"another!", "n1", 1, 5, [m.GetOk(req, b"", [], [])])
-    harness.session.receive(harness.now, A1, foreign)
+    harness.engine.receive(harness.now, A1, foreign)
     assert harness.ended() == []
-    assert harness.session.stats["malformed"] == 1
+    assert harness.engine.stats["malformed"] == 1
 
 
 def test_malformed_frames_and_rings_are_counted_and_dropped() -> None:
@@ -102,11 +102,11 @@ def test_malformed_frames_and_rings_are_counted_and_dropped() -> None:
     harness.get()
     req = harness.sent()[0][1].req
     good = ring_is(req, MEMBERS)
-    harness.session.receive(harness.now, A1, b"\x00" * 50)
-    harness.session.receive(harness.now, "10.9.9.9:7001", b"\x00")  # a forgotten node is ignored
+    harness.engine.receive(harness.now, A1, b"\x00" * 50)
+    harness.engine.receive(harness.now, "10.9.9.9:7001", b"\x00")  # a forgotten node is ignored
     harness.answer(A1, replace(good, owners=b"\x03\x00"))  # truncated
-    assert harness.session.stats["malformed"] == 2
-    assert harness.session.ring is None
+    assert harness.engine.stats["malformed"] == 2
+    assert harness.engine.ring is None
     harness.wait(100)  # and the seed is asked again
     assert isinstance(harness.sent()[0][1], m.Ring)
 
@@ -116,7 +116,7 @@ def test_pinned_client_never_contacts_another_node() -> None:
     op = harness.put()
     (address, asked) = harness.sent()[0]
     assert address == A3
-    harness.session.handle(harness.now, A3, [ring_is(asked.req, MEMBERS)], TAG)
+    harness.engine.handle(harness.now, A3, [ring_is(asked.req, MEMBERS)], TAG)
     asked_nodes = [a for a, _ in harness.sent()]
     for _ in range(12):
         harness.wait(75)
@@ -140,7 +140,7 @@ def test_an_old_ring_is_refreshed_with_the_next_request() -> None:
     harness = EngineHarness()
     harness.now += 1_000
     harness.get()
-    (first, mine), (second, others) = harness.session.outgoing(harness.now)
+    (first, mine), (second, others) = harness.engine.outgoing(harness.now)
     assert [type(message) for message in mine] == [m.Get, m.Ring]
     assert [type(message) for message in others] == [m.Ring]
     assert first != second
@@ -151,7 +151,7 @@ def test_newer_ring_routes_requests_to_the_new_replicas() -> None:
     harness.now += 10_001
     harness.get()
     req = next(message.req for _, message in harness.sent() if isinstance(message, m.Ring))
-    address = next(iter(a for a in (A1, A2, A3, A4) if req in harness.session._nodes[a].waiting))
+    address = next(iter(a for a in (A1, A2, A3, A4) if req in harness.engine._nodes[a].waiting))
     harness.answer(address, ring_is(req, MEMBERS, version=2, owners=[[3, 0, 1]] * 8))
     harness.put()
     assert harness.sent()[0][0] == A4
@@ -173,6 +173,7 @@ def test_ring_with_new_addresses_is_accepted_but_an_older_version_is_not() -> No
 # --- retries ----------------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("CL2")
 def test_unanswered_put_is_retried_on_other_replicas_with_the_same_id() -> None:
     """CL2. The 900 ms are divided among three attempts."""
     harness = EngineHarness()
@@ -213,7 +214,7 @@ def test_retry_budget_limits_load_on_an_overloaded_ring() -> None:
     ended = harness.ended()
     assert len(ended) == 5_000
     assert all(type(op.error) is errors.Overloaded and not op.maybe_applied for op in ended)
-    assert harness.session.stats["retries_spared"]
+    assert harness.engine.stats["retries_spared"]
 
 
 def test_full_retry_budget_lets_every_request_of_a_burst_retry() -> None:
@@ -235,8 +236,8 @@ def test_a_rejected_call_is_retried_until_its_deadline_is_near() -> None:
 def test_callers_that_all_wait_for_the_retry_budget_still_make_progress() -> None:
     harness = EngineHarness()
     op = harness.put(timeout_ms=900)
-    harness.session._retries._refilled_ms = harness.now
-    harness.session._retries.budget.owed = RETRIES[1]
+    harness.engine._retries._refilled_ms = harness.now
+    harness.engine._retries.budget.owed = RETRIES[1]
     assert 1 < refuse_all(harness) <= 1 + 10
     assert op.ended_ms - op.started_ms >= 700
 
@@ -244,7 +245,7 @@ def test_callers_that_all_wait_for_the_retry_budget_still_make_progress() -> Non
 def test_overloaded_batch_request_is_retried_until_accepted() -> None:
     """`put_many` bounds its requests in flight, and its caller wants all of them to complete."""
     harness = EngineHarness()
-    harness.session._retries.budget.owed = 512.0
+    harness.engine._retries.budget.owed = 512.0
     op = harness.put(timeout_ms=900)
     op.batch_entry = ("key", None)
     for _ in range(5):
@@ -261,7 +262,7 @@ def test_overloaded_batch_request_is_retried_until_accepted() -> None:
 def test_an_overloaded_edit_is_retried_on_the_same_node() -> None:
     harness = EngineHarness()
     op = Op(m.Put, KEY, harness.now + 1_000, PutParams(flags=m.SLOPPY | m.UPDATE | m.EDIT))
-    harness.session.submit(harness.now, op)
+    harness.engine.submit(harness.now, op)
     for _ in range(4):  # more than its tries
         (address, message) = next(pair for pair in harness.sent() if isinstance(pair[1], m.Put))
         assert address == A1
@@ -318,21 +319,23 @@ def test_two_puts_have_different_ids() -> None:
     assert len({put.put_id for _, put in harness.sent()}) == 2
 
 
+@pytest.mark.invariant("CL1")
 def test_an_operation_ends_exactly_at_its_deadline() -> None:
     """CL1."""
     harness = EngineHarness()
     op = harness.put(timeout_ms=777)
     while not op.done:
         harness.sent()
-        due = harness.session.next_due_ms()
+        due = harness.engine.next_due_ms()
         harness.now = due
-        harness.session.tick(due)
+        harness.engine.tick(due)
     assert op.ended_ms == op.started_ms + 777
     assert isinstance(op.error, errors.QuorumTimeout)
     assert op.error.elapsed == 0.777
-    assert harness.session.in_flight == 0
+    assert harness.engine.in_flight == 0
 
 
+@pytest.mark.invariant("CL3")
 def test_late_response_never_reaches_the_next_caller() -> None:
     """CL3, and riak-python-client #425: a read of X returned the value of Y."""
     harness = EngineHarness()
@@ -345,9 +348,10 @@ def test_late_response_never_reaches_the_next_caller() -> None:
     harness.answer(A1, m.GetOk(req, b"", [[1, b"old"]], ["n1"]))
     assert harness.ended() == []
     assert not second.done
-    assert harness.session.stats["late"] == 1
+    assert harness.engine.stats["late"] == 1
 
 
+@pytest.mark.invariant("CL3")
 def test_response_from_the_wrong_node_is_ignored() -> None:
     """CL3."""
     harness = EngineHarness()
@@ -362,7 +366,7 @@ def test_ring_from_a_node_that_is_still_waiting_for_it_is_requested_again(lackin
     """A scan could not use it, and a session would conclude that no node has a version."""
     harness = EngineHarness()
     op = Op(m.Ring, b"", harness.now + 900, RingParams())
-    harness.session.submit(harness.now, op)
+    harness.engine.submit(harness.now, op)
     (first, message) = harness.sent()[0]
     harness.answer(first, replace(ring_is(message.req, MEMBERS), **lacking))
     harness.wait(50)
@@ -392,7 +396,7 @@ def test_late_response_to_an_earlier_attempt_completes_the_operation() -> None:
     assert harness.ended() == [op]
     assert op.coordinator == "n1"
     harness.answer(A2, harness.ok(second))
-    assert harness.session.stats["late"] == 1
+    assert harness.engine.stats["late"] == 1
 
 
 def test_slow_read_is_hedged_once_to_the_next_replica() -> None:
@@ -402,10 +406,10 @@ def test_slow_read_is_hedged_once_to_the_next_replica() -> None:
     harness.wait(30)
     ((address, message),) = harness.sent()
     assert address == A2
-    assert harness.session.stats["hedges"] == 1
+    assert harness.engine.stats["hedges"] == 1
     harness.answer(A2, m.GetOk(message.req, b"", [], ["n2"]))
     assert harness.ended() == [op]
-    assert not harness.session._nodes[A1].avoided  # one slow response is tolerated
+    assert not harness.engine._nodes[A1].avoided  # one slow response is tolerated
 
 
 def test_a_slow_read_pinned_to_a_node_that_has_left_is_not_hedged() -> None:
@@ -435,9 +439,9 @@ def test_a_busy_ring_delays_hedged_reads(delay: object, hedges: int) -> None:
     harness.get()
     harness.sent()
     harness.wait(170)
-    assert harness.session.stats["hedges"] == hedges
+    assert harness.engine.stats["hedges"] == hedges
     harness.wait(10)
-    assert harness.session.stats["hedges"] == 1
+    assert harness.engine.stats["hedges"] == 1
 
 
 def test_hedged_reads_are_limited_by_a_budget() -> None:
@@ -447,7 +451,7 @@ def test_hedged_reads_are_limited_by_a_budget() -> None:
     harness.sent()
     harness.wait(250)
     harness.sent()
-    assert 0 < harness.session.stats["hedges"] <= 32 + 200 // 16
+    assert 0 < harness.engine.stats["hedges"] <= 32 + 200 // 16
 
 
 def test_a_silent_node_is_avoided_until_it_answers_a_probe() -> None:
@@ -471,7 +475,7 @@ def test_a_silent_node_is_avoided_until_it_answers_a_probe() -> None:
 def test_with_every_node_avoided_requests_still_go_out() -> None:
     harness = EngineHarness()
     for address in (A1, A2, A3, A4):
-        harness.session.lost(harness.now, address)
+        harness.engine.lost(harness.now, address)
     harness.sent()
     harness.put()
     harness.answer_probe(A1)
@@ -482,7 +486,7 @@ def test_a_broken_connection_moves_its_requests_at_once() -> None:
     harness = EngineHarness()
     op = harness.put()
     harness.sent()
-    harness.session.lost(harness.now, A1)
+    harness.engine.lost(harness.now, A1)
     puts = [pair for pair in harness.sent() if isinstance(pair[1], m.Put)]
     assert [(address, put.attempt) for address, put in puts] == [(A2, 1)]
     harness.answer(A2, harness.ok(puts[0][1]))
@@ -492,7 +496,7 @@ def test_a_broken_connection_moves_its_requests_at_once() -> None:
 
 def test_unsent_request_does_not_count_as_an_attempt() -> None:
     harness = EngineHarness()
-    harness.session.reachable(harness.now, A1)
+    harness.engine.reachable(harness.now, A1)
     harness.refusing = [A1]
     harness.put()
     ((address, put),) = harness.sent()
@@ -505,7 +509,7 @@ def test_request_waits_for_the_first_connection_to_its_node() -> None:
     harness.put()
     assert harness.sent() == []
     harness.refusing = []
-    harness.session.reachable(harness.now, A1)
+    harness.engine.reachable(harness.now, A1)
     assert [address for address, _ in harness.sent()] == [A1]
 
 
@@ -518,9 +522,9 @@ def test_conditional_put_is_forwarded_to_a_primary_that_is_slow_to_connect(
 ) -> None:
     harness = EngineHarness()
     harness.refusing = [A1]
-    harness.session.ring.by_name["n1"].reached = was_connected
+    harness.engine.ring.by_name["n1"].reached = was_connected
     op = Op(m.Put, KEY, harness.now + 900, PutParams(flags=flags, payload=b"v"))
-    harness.session.submit(harness.now, op)
+    harness.engine.submit(harness.now, op)
     while not (sent := [(to, x) for to, x in harness.sent() if type(x) is m.Put]):
         assert not op.done
         harness.wait(10)
@@ -545,7 +549,7 @@ def test_protocol_version_mismatch_is_named_in_the_error() -> None:
     harness = EngineHarness(ring=False)
     op = harness.get(timeout_ms=90)
     harness.sent()
-    harness.session.receive(harness.now, A1, b"dy\x09\x00" + bytes(8))
+    harness.engine.receive(harness.now, A1, b"dy\x09\x00" + bytes(8))
     harness.wait(90)
     assert op.error is not None
     assert "protocol version 9" in str(op.error)
@@ -616,14 +620,14 @@ def test_retry_backoff_grows_and_is_jittered() -> None:
     pauses = []
     for seed in range(8):
         harness = EngineHarness()
-        harness.session._retries._rng = random.Random(seed)
+        harness.engine._retries._rng = random.Random(seed)
         harness.put()
         for _ in range(2):
             ((address, put),) = harness.sent()
             harness.answer(address, failed(put.req, m.UNAVAILABLE))
             before = harness.now
-            harness.now = harness.session.next_due_ms()
-            harness.session.tick(harness.now)
+            harness.now = harness.engine.next_due_ms()
+            harness.engine.tick(harness.now)
             pauses.append(harness.now - before)
     assert all(5 <= pause <= 10 for pause in pauses[::2])
     assert all(10 <= pause <= 20 for pause in pauses[1::2])
@@ -705,9 +709,9 @@ def test_ring_response_without_owners_keeps_the_known_ownership() -> None:
     harness = EngineHarness()
     address, question = ask_again(harness)
     assert question.known_version == 1, "the version that is known"
-    before = harness.session.ring
+    before = harness.engine.ring
     harness.answer(address, as_known(question))
-    assert harness.session.ring is before
+    assert harness.engine.ring is before
     # Only an address can have changed, as when a node restarts elsewhere.
     address, question = ask_again(harness)
     moved = [("n1", "10.0.0.1", 7101), *MEMBERS[1:]]
@@ -717,7 +721,7 @@ def test_ring_response_without_owners_keeps_the_known_ownership() -> None:
     # A response that omits an owner from the members is malformed.
     address, question = ask_again(harness)
     harness.answer(address, as_known(question, moved[1:]))
-    assert harness.session.stats["malformed"] == 1
+    assert harness.engine.stats["malformed"] == 1
     harness.put()
     assert harness.sent()[0][0] == "10.0.0.1:7101"
 
@@ -786,14 +790,14 @@ def test_departed_node_is_dropped_after_answering_pending_requests() -> None:
     address, question = ask_again(harness)
     left = [(name, host, port) for name, host, port in FIVE if name != "n1"]
     harness.answer(address, ring_is(question.req, left, version=2, owners=[[0, 1, 3]] * 8))
-    assert not harness.session.release(A1), "an answer is waited for"
+    assert not harness.engine.release(A1), "an answer is waited for"
     harness.answer(A1, m.GetOk(get.req, b"", [], ["n1"]))
     assert first in harness.ended()
     harness.wait(900)  # the read that accompanied the ring request times out
-    assert harness.session.release(A1)
-    assert harness.session.addresses() == [A2, A3, A4, A5]
+    assert harness.engine.release(A1)
+    assert harness.engine.addresses() == [A2, A3, A4, A5]
     harness.answer(A1, m.GetOk(99, b"", [], ["n1"]))  # too late, and harmless
-    for call in (harness.session.lost, harness.session.reachable):
+    for call in (harness.engine.lost, harness.engine.reachable):
         call(harness.now, A1)
 
 
@@ -807,7 +811,7 @@ def test_requests_queued_for_a_departed_node_are_rerouted() -> None:
     harness.answer(address, ring_is(question.req, FIVE[4:], version=2, owners=[[0]] * 8, n=1))
     assert [(a, type(message)) for a, message in harness.sent()][-1] == (A5, m.Put)
     harness.wait(900)  # the read that accompanied the ring request times out
-    assert harness.session.release(A1)
+    assert harness.engine.release(A1)
 
 
 def test_former_members_do_not_accumulate() -> None:
@@ -818,7 +822,7 @@ def test_former_members_do_not_accumulate() -> None:
         answer = ring_is(question.req, names, version=2 + number, owners=[[0, 1]] * 8)
         harness.answer(address, answer)
         harness.wait(900)
-    assert len(harness.session._nodes) <= 4
+    assert len(harness.engine._nodes) <= 4
 
 
 def test_the_seeds_are_asked_again_when_every_node_that_was_known_is_gone() -> None:
@@ -826,7 +830,7 @@ def test_the_seeds_are_asked_again_when_every_node_that_was_known_is_gone() -> N
     harness = EngineHarness(ring=False, seeds=("seed.example:7001",))
     harness.get(timeout_ms=50)
     ((seed, question),) = harness.sent()
-    harness.session.handle(harness.now, seed, [ring_is(question.req, MEMBERS)], TAG)
+    harness.engine.handle(harness.now, seed, [ring_is(question.req, MEMBERS)], TAG)
     harness.sent()
     harness.wait(60_000)
     harness.refusing = [A1, A2, A3, A4]
@@ -849,7 +853,7 @@ def test_reconnected_seed_is_asked_when_no_member_is_reachable() -> None:
     harness = EngineHarness(ring=False, seeds=("seed.example:7001",))
     harness.get(timeout_ms=50)
     ((seed, question),) = harness.sent()
-    harness.session.handle(harness.now, seed, [ring_is(question.req, MEMBERS)], TAG)
+    harness.engine.handle(harness.now, seed, [ring_is(question.req, MEMBERS)], TAG)
     harness.wait(60_000)
     harness.sent()
     harness.refusing = [A1, A2, A3, A4, seed]
@@ -858,7 +862,7 @@ def test_reconnected_seed_is_asked_when_no_member_is_reachable() -> None:
     harness.wait(400)
     harness.sent()
     harness.refusing.remove(seed)
-    harness.session.reachable(harness.now, seed)
+    harness.engine.reachable(harness.now, seed)
     assert [(a, type(message)) for a, message in harness.sent() if a == seed] == [(seed, m.Ring)]
 
 
@@ -867,11 +871,11 @@ def test_replica_without_an_address_counts_but_is_never_contacted() -> None:
     harness.get(timeout_ms=50)
     ((_, question),) = harness.sent()
     members = [("n1", "", 0), *MEMBERS[1:3]]
-    harness.session.handle(harness.now, A1, [ring_is(question.req, members)], TAG)
-    ring = harness.session.ring
+    harness.engine.handle(harness.now, A1, [ring_is(question.req, members)], TAG)
+    ring = harness.engine.ring
     assert ring is not None
     assert [len(partition) for partition in ring.owners] == [3] * 8
-    assert harness.session.addresses() == [A2, A3]
+    assert harness.engine.addresses() == [A2, A3]
     op = harness.put(timeout_ms=3_000)
     asked = set()
     while not op.done:
@@ -951,7 +955,7 @@ def test_maybe_applied_is_true_unless_every_try_is_known_to_have_done_nothing(
 ) -> None:
     harness = EngineHarness()
     for address in (A1, A2, A3, A4):
-        harness.session.reachable(harness.now, address)
+        harness.engine.reachable(harness.now, address)
     op = harness.put()
     fate = iter(history)
     while not op.done:
@@ -961,15 +965,15 @@ def test_maybe_applied_is_true_unless_every_try_is_known_to_have_done_nothing(
             if not isinstance(message, m.Put):
                 continue
             if befalls == BREAKS:
-                harness.session.lost(harness.now, address)
+                harness.engine.lost(harness.now, address)
             elif befalls == REFUSED:
                 harness.answer(address, failed(message.req, m.UNAVAILABLE))
             elif befalls in (TIMED_OUT_MINTED, TIMED_OUT_BEFORE):
                 minted = int(befalls == TIMED_OUT_MINTED)
                 harness.answer(address, failed(message.req, m.TIMED_OUT, maybe=minted))
         if not op.done:
-            harness.now = harness.session.next_due_ms()
-            harness.session.tick(harness.now)
+            harness.now = harness.engine.next_due_ms()
+            harness.engine.tick(harness.now)
     assert op.error is not None
     assert op.error.maybe_applied is maybe
     assert not (maybe and isinstance(op.error, errors.QuorumUnavailable))
@@ -995,7 +999,7 @@ def test_operations_beyond_the_limit_are_refused_at_once() -> None:
     assert harness.ended() == [op]
     assert isinstance(op.error, errors.Overloaded)
     assert op.error.retry_after > 0
-    assert harness.session.in_flight == 2
+    assert harness.engine.in_flight == 2
 
 
 def test_bytes_beyond_the_limit_are_refused_at_once() -> None:
@@ -1009,18 +1013,18 @@ def test_bytes_beyond_the_limit_are_refused_at_once() -> None:
 def test_in_flight_capacity_is_released_on_completion_or_cancellation() -> None:
     harness = EngineHarness(max_in_flight=1)
     first = harness.put()
-    harness.session.cancel(harness.now, first)
+    harness.engine.cancel(harness.now, first)
     second = harness.put()
     assert second.error is None
     harness.wait(900)
-    assert (harness.session.in_flight, harness.session.queued_bytes) == (0, 0)
+    assert (harness.engine.in_flight, harness.engine.queued_bytes) == (0, 0)
 
 
 def test_frames_are_split_at_256_kib() -> None:
     harness = EngineHarness()
     for _ in range(10):
         harness.put(value=b"x" * 100_000)
-    frames = harness.session.outgoing(harness.now)
+    frames = harness.engine.outgoing(harness.now)
     assert [len(batch) for _, batch in frames] == [2, 2, 2, 2, 2]
 
 
@@ -1031,7 +1035,7 @@ def test_nothing_is_kept_for_operations_that_have_ended() -> None:
         harness.get(timeout_ms=60)
     harness.sent()
     harness.wait(5_000)
-    session = harness.session
+    session = harness.engine
     assert len(harness.ended()) == 200
     assert session.operations.active == {}
     assert not session._timers._buckets
@@ -1086,9 +1090,9 @@ def run_a_history(seed: int) -> str:
             lines.append(f"{harness.now} {address} {message}")
             fate = rng.random()
             if fate < 0.1:
-                harness.session.lost(harness.now, address)
+                harness.engine.lost(harness.now, address)
             elif fate < 0.2:
-                harness.session.reachable(harness.now, address)
+                harness.engine.reachable(harness.now, address)
             elif isinstance(message, m.Ring):
                 harness.answer(address, ring_is(message.req, MEMBERS, version=rng.randint(1, 3)))
             elif fate < 0.4:
@@ -1103,8 +1107,8 @@ def run_a_history(seed: int) -> str:
             assert op.ended_ms <= max(op.deadline_ms, op.started_ms)  # CL1
             lines.append(f"{harness.now} {op!r} {op.error!r} {op.maybe_applied}")
     harness.wait(1_000)
-    assert harness.session.in_flight == 0
-    assert harness.session.queued_bytes == 0
+    assert harness.engine.in_flight == 0
+    assert harness.engine.queued_bytes == 0
     return "\n".join(lines)
 
 
@@ -1114,6 +1118,7 @@ def test_random_histories_end_every_operation_once_and_in_time() -> None:
         run_a_history(seed)
 
 
+@pytest.mark.invariant("CL4")
 def test_the_same_history_gives_the_same_frames_under_any_hash_seed() -> None:
     """CL4: the simulator replays by seed, in another process."""
     program = (
@@ -1139,7 +1144,7 @@ def test_the_same_history_gives_the_same_frames_under_any_hash_seed() -> None:
 def update(harness: EngineHarness, timeout_ms: int = 900) -> Op:
     params = PutParams(0, 0, m.SLOPPY | m.UPDATE, 0, b"+1")
     op = Op(m.Put, KEY, harness.now + timeout_ms, params)
-    harness.session.submit(harness.now, op)
+    harness.engine.submit(harness.now, op)
     return op
 
 
@@ -1156,13 +1161,14 @@ def tries(harness: EngineHarness) -> list[tuple[str, Message]]:
     return attempts
 
 
+@pytest.mark.invariant("T4")
 def test_sent_crdt_update_is_retried_only_on_the_same_node() -> None:
     harness = EngineHarness()
     op = update(harness)
     attempts = tries(harness)
     harness.wait(300)
     attempts += tries(harness)
-    harness.session.lost(harness.now, A1)
+    harness.engine.lost(harness.now, A1)
     harness.answer_probe(A1)
     attempts += tries(harness)
     assert [(address, message.attempt) for address, message in attempts] == [
@@ -1183,7 +1189,7 @@ def test_idempotent_crdt_update_is_retried_on_another_node() -> None:
     op = update(harness)
     op.at_most_once = False  # as `changes` sets it for adds
     attempts = tries(harness)
-    harness.session.lost(harness.now, A1)
+    harness.engine.lost(harness.now, A1)
     attempts += tries(harness)
     assert [(address, message.attempt) for address, message in attempts] == [(A1, 0), (A2, 1)]
     assert attempts[0][1].put_id == attempts[1][1].put_id, (

@@ -58,6 +58,7 @@ def test_add_touch_and_ttl_do_not_count_as_reads(kv: Any) -> None:
     assert kv["k"] == 3
 
 
+@pytest.mark.invariant("I17")
 @pytest.mark.parametrize("change", ["put", "same value", "delete", "expire"])
 def test_if_match_fails_after_any_change(kv: Any, clock: Any, change: str) -> None:
     kv.put("k", 1, ttl=1)

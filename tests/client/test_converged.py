@@ -95,6 +95,7 @@ def test_fake_client_is_always_converged() -> None:
         kv.wait_converged()
 
 
+@pytest.mark.invariant("W5")
 @pytest.mark.quick
 @pytest.mark.parametrize("caller", ["ring", "client", "bucket"])
 def test_a_replica_that_has_all_rows_but_is_unsynced_is_awaited(caller: str) -> None:

@@ -11,6 +11,7 @@ MEMBERS = [("n1", "10.0.0.1", 7001), ("n2", "10.0.0.1", 7002), ("n3", "10.0.0.1"
 IDLE = {"hints": 0, "owed": {}, "roots": {}, "unknown": []}
 
 
+@pytest.mark.invariant("W3")
 def test_equal_replicas_have_not_converged_while_another_node_is_silent() -> None:
     """n3 is no replica, but may hold the only copy of a write as a hint."""
     progress = ConvergenceProgress(["n1", "n2", "n3"])
@@ -23,6 +24,7 @@ def test_equal_replicas_have_not_converged_while_another_node_is_silent() -> Non
     assert progress.record_round(everyone)
 
 
+@pytest.mark.invariant("W4")
 @pytest.mark.parametrize("versions", [(2, 1, 1), (1, 2, 1), (1, 1, 2)])
 def test_the_replicas_of_the_newest_ring_are_compared(versions: tuple[int, ...]) -> None:
     owners = {1: [[0, 1]], 2: [[0, 2]]}

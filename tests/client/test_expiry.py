@@ -65,6 +65,7 @@ REWRITES = {
 }
 
 
+@pytest.mark.invariant("I20")
 @pytest.mark.parametrize("backend", ["ring", "fake"])
 def test_a_rewrite_keeps_the_expiry(backend):
     with bucket_on(backend) as (bucket, advance):

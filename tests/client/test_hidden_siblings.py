@@ -65,6 +65,7 @@ def bucket(request: pytest.FixtureRequest) -> Any:
     return write_rows(fake, fake.advance)
 
 
+@pytest.mark.invariant("I5")
 def test_gets_scans_ranges_and_delete_all_agree(bucket: Any) -> None:
     group = bucket.group("g")
     for view in (bucket, group):

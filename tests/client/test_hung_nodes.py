@@ -10,6 +10,7 @@ import dynamo.sim
 THOROUGH = pytest.mark.thorough
 
 
+@pytest.mark.invariant("I44")
 @pytest.mark.parametrize(
     ("nodes", "hung", "gap_s", "rate"),
     [

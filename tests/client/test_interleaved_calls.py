@@ -59,6 +59,7 @@ def in_new_thread(function, *arguments):
 # --- merged values
 
 
+@pytest.mark.invariant("I4")
 def test_a_repeated_write_back_is_older_than_a_put_that_arrived_meanwhile(ring, other):
     add_siblings(other(), range(8))
     kv = ring.client(merge=newest)
@@ -226,6 +227,7 @@ def by_scan(kv, delay):
 REWRITES = [by_modify, by_get, by_resolve, by_scan]
 
 
+@pytest.mark.invariant("I20")
 @pytest.mark.parametrize("rewrite", REWRITES)
 @pytest.mark.parametrize("default", [None, 2], ids="default={}".format)
 def test_a_value_that_expires_during_a_rewrite_stays_expired(ring, rewrite, default):
@@ -261,6 +263,7 @@ def test_the_second_of_two_resolutions_keeps_the_expiry(ring, other, rewrite):
     assert other().read("k").expires_at == expires_at
 
 
+@pytest.mark.invariant("I36")
 def test_a_touch_does_not_revive_a_value_that_expires_after_its_read(ring):
     kv = ring.client(timeout=9)
     kv.put("k", 1, ttl=1)
@@ -293,6 +296,7 @@ async def put_in_tasks(kv, number, label):
     await asyncio.gather(*(kv.put("k", f"{label}{x}") for x in range(number)))
 
 
+@pytest.mark.invariant("I35")
 @pytest.mark.parametrize("scope", ["tasks", "request", "session"])
 @pytest.mark.parametrize("width", [4, pytest.param(300, marks=pytest.mark.thorough)])
 def test_a_put_replaces_overlapping_puts_but_not_an_unread_value(ring, other, scope, width):

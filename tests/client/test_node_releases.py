@@ -46,12 +46,12 @@ class Nodes(EngineHarness):
 
     def run(self):
         """Exchange messages until all operations have finished, and return them."""
-        while self.session.in_flight:
+        while self.engine.in_flight:
             for address, request in (sent := self.sent()):
                 if type(request) is not m.Ring:
                     self.received.append((address, request))
                 if self.releases[address] != SILENT:
-                    self.session.handle(self.now, address, [self.respond(address, request)], TAG)
+                    self.engine.handle(self.now, address, [self.respond(address, request)], TAG)
             if not sent:
                 self.wait(1)
         return self.ended()
@@ -62,7 +62,7 @@ class Nodes(EngineHarness):
     def put_together(self, count):
         params = PutParams(0, 0, m.SLOPPY, 0, b"v")
         ops = [Op(m.Put, KEY + bytes([x]), self.now + 900, params) for x in range(count)]
-        self.session.submit_all(self.now, ops)
+        self.engine.submit_all(self.now, ops)
 
 
 def test_a_ring_of_this_release_needs_no_check():

@@ -53,6 +53,7 @@ def test_a_value_that_is_newer_than_the_last_response_takes_two_rounds(ring):
     assert kv.read("k").siblings == ["mine"]
 
 
+@pytest.mark.invariant("D8", "I42")
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_a_delayed_overwrite_does_not_replace_a_later_write(ring, is_restarted):
     other, primary = ring.client(), primary_of(ring)

@@ -40,7 +40,7 @@ class History:
         self.harness = harness = EngineHarness(
             direct=True, max_in_flight=40, max_queued_bytes=300_000
         )
-        self.engine = harness.session
+        self.engine = harness.engine
         self.shared = Callers().shared
         self.tasks = [CallerContexts(self.shared) for _ in range(3)]
         self.task = self.tasks[0]
@@ -185,6 +185,7 @@ class History:
         return [*self.log, self.engine.metrics.snapshot(self.engine)]
 
 
+@pytest.mark.invariant("OR1")
 @pytest.mark.parametrize("seed", range(16))
 def test_requests_results_and_contexts_match_the_general_path(seed, monkeypatch):
     accept, finished = OrdinaryRequests.accept, set()
@@ -212,9 +213,9 @@ def two_requests(harness, kind, params):
 
 def test_reads_go_to_a_coordinator_while_too_many_direct_reads_fail():
     harness = EngineHarness(direct=True)
-    while harness.session._direct.fallbacks.spend():
+    while harness.engine._direct.fallbacks.spend():
         pass
-    harness.session.submit_all(harness.now, two_requests(harness, m.Get, GetParams(flags=m.SLOPPY)))
+    harness.engine.submit_all(harness.now, two_requests(harness, m.Get, GetParams(flags=m.SLOPPY)))
     assert [request.flags for _, request in harness.sent()] == [m.SLOPPY] * 2
 
 
@@ -222,16 +223,16 @@ def test_a_put_that_has_been_sent_in_an_earlier_round_counts_as_a_retry():
     harness = EngineHarness()
     ops = two_requests(harness, m.Put, PutParams())
     ops[1].sent = 1
-    harness.session.submit_all(harness.now, ops)
+    harness.engine.submit_all(harness.now, ops)
     assert [(put.attempt, put.routing) for _, put in harness.sent()] == [(0, m.PREFERRED), (1, 0)]
-    assert harness.session.stats["retries"] == 1
+    assert harness.engine.stats["retries"] == 1
 
 
 def test_a_put_stops_waiting_for_another_node_when_its_first_attempt_succeeds_late():
     harness = EngineHarness()
-    harness.session.submit_all(harness.now, two_requests(harness, m.Put, PutParams()))
+    harness.engine.submit_all(harness.now, two_requests(harness, m.Put, PutParams()))
     requests = [request for _, request in harness.sent()]
-    second = harness.session.ring.by_name["n2"]
+    second = harness.engine.ring.by_name["n2"]
     second.blocked_ms = harness.now + 900
     harness.wait(300)
     assert len(second.blocked_ops) == 2

@@ -38,11 +38,12 @@ def retries_after_backoff(harness):
     return []
 
 
+@pytest.mark.invariant("I44")
 def test_calls_are_not_resent_while_all_of_them_time_out():
     harness = EngineHarness()
     assert resends_during_silence(harness, 200) <= 100  # only the first calls
     assert resends_during_silence(harness, 500) == 0
-    assert harness.session.stats["retries_spared"] >= 500
+    assert harness.engine.stats["retries_spared"] >= 500
 
 
 def test_any_number_of_calls_can_fail_over_again_after_a_time_without_timeouts():
@@ -83,7 +84,7 @@ def test_all_calls_are_resent_from_a_slow_node_while_their_retries_succeed():
                 harness.answer(address, harness.ok(put))
         if number % 2:  # at half the rate of the calls
             harness.answer(A1, harness.ok(late.pop(0)))
-    assert harness.session.stats["retries"] > 100
+    assert harness.engine.stats["retries"] > 100
     assert not [op.error for op in harness.ended() if op.error]
 
 
@@ -135,14 +136,14 @@ def test_a_direct_read_asks_another_replica_for_only_its_rejected_part(
     assert not op.done
     harness.answer(A3, part(request, "n3"))
     assert (op.response.values, op.response.acked) == ([[5, b"v"]], [name, "n3"])
-    assert harness.session._retries.budget.owed == 0
+    assert harness.engine._retries.budget.owed == 0
 
 
 def test_a_replica_does_not_count_twice_in_a_direct_read_that_is_retried():
     harness, op, asked = directly()
     harness.answer(A1, part(asked[0][1], "n1"))
     reject(harness, *asked[1])
-    harness.session.lost(harness.now, A3)
+    harness.engine.lost(harness.now, A3)
     harness.sent()
     ((address, request),) = [x for x in retries_after_backoff(harness) if type(x[1]) is m.Get]
     assert address == A2

@@ -87,6 +87,7 @@ def test_a_forgotten_purge_needs_the_coordinator_or_else_every_node(ring, via, m
     assert inbox.get("expired") is None
 
 
+@pytest.mark.invariant("I21")
 @pytest.mark.quick
 def test_a_write_that_only_a_stopped_node_has_is_not_taken_for_purged(ring):
     inbox, nodes = inbox_with_purged_keys(ring, via=3)

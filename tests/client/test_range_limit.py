@@ -1,9 +1,12 @@
 """The limit of a range read counts only the keys that it returns (I18)."""
 
+import pytest
+
 from dynamo.sim import Ring
 from tests.support.rings.simulated.histories import DEFAULTS, delay_repairs
 
 
+@pytest.mark.invariant("I18")
 def test_a_deleted_key_that_a_stale_replica_lists_does_not_shorten_the_result():
     with Ring(3, **DEFAULTS) as ring:
         first, _, stale = ring.world.table.owners(0)

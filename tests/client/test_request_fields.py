@@ -143,7 +143,7 @@ def test_a_get_with_an_option_goes_to_a_coordinator(name):
 def is_ordinary(kind, params):
     harness = EngineHarness(direct=True)
     ops = [Op(kind, KEY + suffix, harness.now + DEADLINE_MS, params) for suffix in (b"1", b"2")]
-    harness.session.submit_all(harness.now, ops)
+    harness.engine.submit_all(harness.now, ops)
     return any(type(attempt) is OrdinaryAttempt for attempt in ops[1].open)
 
 

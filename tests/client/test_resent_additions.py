@@ -142,6 +142,7 @@ LATER_CALLS = {
 }
 
 
+@pytest.mark.invariant("T7")
 @pytest.mark.parametrize("name", LATER_CALLS)
 @pytest.mark.parametrize("is_removed_too", [False, True])
 def test_later_calls_cover_the_first_attempts(name, is_removed_too):

@@ -1153,6 +1153,7 @@ def test_scan_and_delete_all_at_r_1_cover_the_writes_that_a_replica_missed(where
         assert not list(kv.scan())
 
 
+@pytest.mark.invariant("X2")
 @pytest.mark.quick
 def test_scan_at_a_default_of_w_1_needs_every_replica() -> None:
     with SimRing(nodes=3, seed=1, partitions=8, w=1) as ring:

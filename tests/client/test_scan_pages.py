@@ -237,6 +237,7 @@ def decoded(cursor):
     return urlsafe_b64decode(cursor + "==")
 
 
+@pytest.mark.invariant("X3")
 @pytest.mark.parametrize("has_summaries", [True, False])
 def test_no_page_or_cursor_names_a_key_outside_the_prefix(has_summaries, pages):
     with server_ring(partitions=2) as ring:

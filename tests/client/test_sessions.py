@@ -53,6 +53,7 @@ def test_session_reads_are_monotonic_across_processes() -> None:
     assert sum(one_user(seed, keep=True) for seed in range(8)) == 0
 
 
+@pytest.mark.invariant("I6")
 @pytest.mark.quick
 def test_unreachable_version_is_awaited_and_then_raises_stale_read() -> None:
     with dynamo.sim.Ring(nodes=5, seed=1) as ring:

@@ -38,7 +38,7 @@ def response_to(request, rng, address):
 def history(seed):
     """Run random calls and faults, and return everything that nodes and callers can observe."""
     rng, harness = random.Random(seed), EngineHarness(direct=True)
-    engine, pending, ops, log = harness.session, [], [], []
+    engine, pending, ops, log = harness.engine, [], [], []
     for _ in range(1_000):
         roll = rng.random()
         if roll < (0.03 if engine.in_flight else 0.7):
@@ -68,6 +68,7 @@ def history(seed):
     return log, dict(engine.stats), engine.metrics.snapshot(None)
 
 
+@pytest.mark.invariant("SC1")
 @pytest.mark.parametrize("seed", range(30))
 def test_requests_results_and_metrics_match_the_general_path(seed, monkeypatch):
     begin, begun = SingleCall.begin, []
@@ -100,7 +101,7 @@ def test_a_response_resets_the_silence_that_leads_to_an_outage():
         harness.sent()
         harness.wait(20)
         assert op.error is not None
-        assert harness.session.outage.error is None
+        assert harness.engine.outage.error is None
         harness.put()
         ((address, request),) = harness.sent()
         harness.answer(address, harness.ok(request))

@@ -181,6 +181,7 @@ def test_a_put_for_two_sites_is_not_acknowledged_by_a_queued_local_put(ring):
 # --- site= ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("I25")
 @pytest.mark.quick
 def test_a_client_uses_only_its_site_even_when_that_is_down(ring, monkeypatch):
     kv = ring.client(site="us", always_available=True).with_session(dynamo.Session())

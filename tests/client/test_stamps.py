@@ -23,6 +23,7 @@ CALLS = {
 }
 
 
+@pytest.mark.invariant("I41")
 def test_a_first_put_that_is_held_does_not_revive_a_deleted_key():
     settings = {"timeout_ms_max": 1_000, "background_timeout_ms": 1_000}
     with Ring(nodes=3, seed=1, partitions=1, **settings) as ring:

@@ -41,6 +41,7 @@ def states(ring: Ring) -> list[tuple[list, int | None]]:
     return found
 
 
+@pytest.mark.invariant("D9")
 @pytest.mark.parametrize("kind", CREATE)
 @pytest.mark.parametrize("ttl", [9_000, None])
 def test_a_concurrent_touch_does_not_undo_a_delete(kind, ttl):

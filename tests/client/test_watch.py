@@ -310,6 +310,7 @@ def test_a_disconnected_watch_raises_and_then_resumes(ring, fault):
     assert watch.poll(2).value == 1
 
 
+@pytest.mark.invariant("I19")
 @pytest.mark.quick
 def test_a_stale_replica_causes_an_error_and_not_an_older_state(ring):
     kv = ring.client(via="n1")

@@ -224,6 +224,7 @@ def test_request_scope_extends_to_its_threads_and_tasks() -> None:
             del kv["k"]
 
 
+@pytest.mark.invariant("I35")
 @pytest.mark.parametrize("wait", [0, 3])
 def test_threads_that_share_a_client_do_not_lose_each_others_additions(wait: float) -> None:
     kv, both = FakeClient(), threading.Barrier(2)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo.core.base import messages as m
 from tests.support.rings.manual.base import ManualRing
 
@@ -21,6 +23,7 @@ def eventful_ring() -> ManualRing:
     return manual_ring
 
 
+@pytest.mark.invariant("N2")
 def test_two_rings_with_the_same_history_send_and_store_the_same():
     one, other = eventful_ring(), eventful_ring()
     assert one.sent == other.sent

@@ -98,6 +98,7 @@ def forgotten_key() -> ManualRing:
     return manual_ring
 
 
+@pytest.mark.invariant("D3")
 def test_store_that_lost_a_key_does_not_reuse_its_counter(monkeypatch):
     """D3: 1,876 of 4,000 histories lose an update when a lost counter is reused."""
     manual_ring = forgotten_key()
@@ -227,6 +228,7 @@ def sibling_beside_the_answer() -> ManualRing:
     return manual_ring
 
 
+@pytest.mark.invariant("D4")
 def test_put_response_includes_the_siblings_that_its_context_covers(monkeypatch):
     """D4: 3,318 of 4,000 histories lose a value when the context comes without its siblings."""
     manual_ring = sibling_beside_the_answer()
@@ -266,6 +268,7 @@ def retried_put(away_ms: int = 0, **config) -> ManualRing:
     return manual_ring
 
 
+@pytest.mark.invariant("D5")
 @pytest.mark.parametrize("reader", [0, 1, 2])
 def test_duplicate_of_a_superseded_put_is_never_returned(reader, monkeypatch):
     """D5: a single read-modify-write client never sees a sibling, whichever node responds."""
@@ -381,6 +384,7 @@ def test_replicas_get_the_whole_object(monkeypatch):
     assert manual_ring.read(manual_ring.owners()[0]) != ["1", "2", "3"]
 
 
+@pytest.mark.invariant("D4")
 def test_forged_or_foreign_context_is_rejected():
     manual_ring = ManualRing()
     a = manual_ring.owners()[0]
@@ -394,6 +398,7 @@ def test_forged_or_foreign_context_is_rejected():
     assert manual_ring.read(a) == ["v1"]
 
 
+@pytest.mark.invariant("I2")
 def test_auto_put_over_siblings_returns_a_conflict():
     manual_ring = ManualRing()
     a = manual_ring.owners()[0]
@@ -464,6 +469,7 @@ def lonely_reader() -> m.Message | None:
     return manual_ring.get(a, r=2, ms=30, timeout_ms=20)
 
 
+@pytest.mark.invariant("R4")
 def test_empty_fallback_does_not_count_toward_r(monkeypatch):
     """R4, riak_cs#170: an empty fallback reported "not found" for a key that replicas held."""
     answer = lonely_reader()
@@ -499,6 +505,7 @@ def wiped_reader() -> tuple[ManualRing, list[str]]:
     return manual_ring, answer
 
 
+@pytest.mark.invariant("R4", "I6")
 def test_wiped_replica_does_not_count_toward_r_until_synced(monkeypatch):
     """X1: a and b held v2 (W=2). With a down and b wiped, R=2 must not return v1."""
     manual_ring, answer = wiped_reader()
@@ -547,6 +554,7 @@ def test_expired_message_is_not_executed():
     assert len(manual_ring.sent) == before
 
 
+@pytest.mark.invariant("C1", "I2", "I13")
 def test_timed_out_put_reports_which_replicas_responded():
     manual_ring = ManualRing()
     a, b, c = manual_ring.owners()
@@ -561,6 +569,7 @@ def test_timed_out_put_reports_which_replicas_responded():
     assert not manual_ring.nodes[a].operations.pending
 
 
+@pytest.mark.invariant("B1", "I15")
 def test_request_beyond_the_pending_limit_is_rejected_as_overloaded():
     manual_ring = ManualRing(pending_ops_max=2)
     a, b, c = manual_ring.owners()
@@ -705,6 +714,7 @@ def counted_twice() -> tuple[ManualRing, m.Message | None]:
     return manual_ring, manual_ring.answer()
 
 
+@pytest.mark.invariant("C2")
 def test_replica_and_its_fallback_count_once(monkeypatch):
     """C2 regression: W=3 was met by two disks, one of them counted twice."""
     manual_ring, answer = counted_twice()

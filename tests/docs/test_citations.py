@@ -15,6 +15,7 @@ from tests.support.docs.pages import DOCS, ROOT, blocks
 pytestmark = pytest.mark.thorough
 
 EXAMPLES = "tests/test_fixture_examples.py"
+INVARIANT_TEST = re.compile(r"^@pytest.mark.invariant\((.*?)\).*?^def (\w+)", re.M | re.S)
 
 
 def test_invariant_ids_are_unique() -> None:
@@ -33,15 +34,19 @@ def test_every_invariant_that_a_docstring_defines_is_on_the_invariants_page() ->
 
 
 @pytest.mark.rocksdb  # some of the tests need it
-def test_every_invariant_names_a_quick_test() -> None:
+def test_every_invariant_has_a_quick_test() -> None:
     """The README's command must notice a change that loses, revives or misreports data."""
     text = (DOCS / "internals" / "invariants.md").read_text("utf-8")
-    rows = re.findall(r"\n\| ([A-Z]+\d+) \|(.*)", text)
-    named = {name: re.findall(r"`(tests/\S+::\w+)`", row) for name, row in rows}
-    assert "T8" in named
-    assert [name for name, tests in named.items() if not tests] == []
+    marked = {
+        f"{path.relative_to(ROOT)}::{name}": re.findall(r"\w+", ids)
+        for path in ROOT.glob("tests/**/test_*.py")
+        for ids, name in INVARIANT_TEST.findall(path.read_text("utf-8"))
+    }
+    listed_ids = {*re.findall(r"\n\| ([A-Z]+\d+) \|", text)}
+    assert "T8" in listed_ids
+    assert {x for ids in marked.values() for x in ids} == listed_ids
 
-    tests = {test for tests in named.values() for test in tests}
+    tests = {*marked}
     files = sorted({test.partition("::")[0] for test in tests})
     command = [sys.executable, "-m", "pytest", "--quick", "--collect-only", "-q", *files]
     listed = subprocess.check_output(command, cwd=ROOT, text=True)

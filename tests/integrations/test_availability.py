@@ -221,6 +221,7 @@ def test_a_save_can_shorten_a_session(ring):
     assert kv.bucket("sessions").ttl(key) <= 10
 
 
+@pytest.mark.invariant("T5", "I24")
 @pytest.mark.quick
 def test_saves_that_race_with_a_logout_neither_undo_it_nor_shorten_its_marker(ring):
     for _ in range(5):

@@ -47,6 +47,7 @@ def test_django_async_calls() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.invariant("I17", "I24")
 def test_racing_adds_and_increments() -> None:
     def work(kv: Any) -> bool:
         cache = DynamoCache(kv, {})

@@ -107,6 +107,7 @@ def closed_port(host: str, port: int = 0) -> socket.socket:
 # --- slow lookups ---------------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("DNS1")
 def test_slow_lookup_blocks_neither_other_clients_nor_other_seeds(resolver: Resolver) -> None:
     with SocketFakeRing() as ring, dynamo.connect(ring.url, timeout=10) as beside:
         beside["a"] = 1
@@ -139,6 +140,7 @@ def test_consistently_slow_name_is_reached(
         assert kv.get("a", timeout=5) is None
 
 
+@pytest.mark.invariant("DNS3")
 def test_hung_lookups_do_not_starve_other_names(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,6 +173,7 @@ def interrupted(thread: threading.Thread) -> None:
     raise KeyboardInterrupt
 
 
+@pytest.mark.invariant("DNS4")
 def test_forked_client_runs_its_own_lookups(resolver: Resolver) -> None:
     """The parent's lookup in progress has no thread in the child."""
     with SocketFakeRing() as ring:
@@ -226,6 +229,7 @@ def test_clients_and_commands_use_the_last_address_while_dns_is_down(resolver, e
     assert resolver.asked["ring.test"] > 1
 
 
+@pytest.mark.invariant("DNS5")
 def test_a_name_keeps_its_address_until_a_lookup_returns_another(resolver):
     resolver.known["ring.test"] = ["127.0.0.1"]
     for resolver.fault in ["", "unknown", "failing", "unknown"]:
@@ -297,6 +301,7 @@ def test_a_name_that_waits_for_other_lookups_keeps_its_last_address(resolver, mo
     assert resolver.asked["ring.test"] == 1
 
 
+@pytest.mark.invariant("DNS4")
 def test_a_forked_worker_keeps_the_last_address(resolver):
     resolver.known["ring.test"] = ["127.0.0.1"]
     finished("ring.test:1")
@@ -322,6 +327,7 @@ def test_a_command_on_a_key_waits_for_a_slow_first_lookup(resolver):
         assert main(["put", "a", "1", "--url", url, "--timeout", "2s"]) == 0
 
 
+@pytest.mark.invariant("DNS3")
 def test_a_command_stops_waiting_for_an_overdue_lookup(resolver, monkeypatch, capsys):
     monkeypatch.setattr(names, "LOOKUP_TIMEOUT_MS", 400)
     assert main(["status", "--url", "dynamo://slow.test:7001", "--timeout", "300ms"]) != 0
@@ -538,6 +544,7 @@ def test_reachable_seed_with_unreachable_members_suggests_via(resolver: Resolver
 # --- between nodes --------------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("DNS2", "PC5")
 @pytest.mark.parametrize("fault", OUTAGES)
 def test_a_peer_is_reached_beside_a_slow_name_and_again_while_dns_is_down(
     resolver, monkeypatch, fault

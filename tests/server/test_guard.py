@@ -205,6 +205,7 @@ def rig(tmp_path: Path) -> Iterator[Rig]:
     harness.close()
 
 
+@pytest.mark.invariant("A1")
 def test_peer_can_send_only_under_its_own_name(rig: Rig) -> None:
     """A1"""
     n2 = rig.peer(read_key(rig.directory / "n2.key")[1])
@@ -255,6 +256,7 @@ def test_revoked_key_is_rejected_on_open_connections(rig: Rig) -> None:
     assert len(rig.node.seen) == 2
 
 
+@pytest.mark.invariant("A2")
 def test_unauthorized_request_never_reaches_the_core(rig: Rig) -> None:
     """A2"""
     client = rig.client(rig.key_for("shop", ("write", "carts", "")))

@@ -73,6 +73,7 @@ def test_peer_is_reconnected_after_a_corrupt_handshake() -> None:
         context.destroy(linger=0)
 
 
+@pytest.mark.invariant("PC4")
 @pytest.mark.quick
 def test_restarted_peer_is_reconnected_immediately() -> None:
     """PC4: with these settings, ZeroMQ itself would retry only after ten minutes."""

@@ -37,6 +37,7 @@ def start(file: Path, store=None, environ=None):
     return make_node(load(file, environ or {}), file, store or MemoryStore())
 
 
+@pytest.mark.invariant("G9")
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_permit_creates_the_ring_once(tmp_path, count):
     file, store = write_ring(tmp_path, count)[0], MemoryStore()

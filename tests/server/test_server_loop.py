@@ -235,6 +235,7 @@ def test_node_survives_a_client_reset_with_frames_still_queued(
     assert (ended.returncode, ended.stdout.strip()) == (0, "True"), ended.stderr
 
 
+@pytest.mark.invariant("PC3")
 @pytest.mark.quick
 def test_connected_but_unresponsive_peer_is_reconnected(
     rig: Rig,
@@ -505,6 +506,7 @@ def test_a_large_response_is_announced_in_a_frame_of_its_own(rig: Rig) -> None:
     assert [rig.receive(client)[3] for _ in range(2)] == [[m.InProgress(1, 700)], [response]]
 
 
+@pytest.mark.invariant("SQ1", "SQ2")
 @pytest.mark.quick
 def test_backlog_for_a_down_peer_is_bounded_and_the_core_is_notified_once(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
@@ -524,6 +526,7 @@ def test_backlog_for_a_down_peer_is_bounded_and_the_core_is_notified_once(
     assert rig.node.stats["frames_dropped_late"] == 3
 
 
+@pytest.mark.invariant("SQ3")
 @pytest.mark.quick
 def test_late_peer_gets_its_backlog_in_order_and_a_new_loss_is_reported(rig: Rig) -> None:
     for seq in range(3):
@@ -742,6 +745,7 @@ def test_invalid_peer_address_does_not_stop_the_node(rig: Rig, host: str) -> Non
     assert rig.answers()
 
 
+@pytest.mark.invariant("PC1")
 @pytest.mark.quick
 def test_connections_to_non_members_are_bounded(rig: Rig) -> None:
     """PC1."""
@@ -796,6 +800,7 @@ def test_stale_boots_are_detected_across_join_and_removal(rig: Rig) -> None:
     assert len(rig.server._peers._non_member_boots) == peers_module.NON_MEMBERS_MAX
 
 
+@pytest.mark.invariant("PC2")
 @pytest.mark.quick
 def test_injected_fault_blocks_a_node_before_and_after_it_is_discovered(faulty: Rig) -> None:
     """PC2."""

@@ -28,6 +28,7 @@ def test_put_for_two_sites_is_acknowledged_only_if_it_survives_the_loss_of_one(r
     assert [entry.key for entry in ring.client(site="us").scan()] == ["both"]
 
 
+@pytest.mark.invariant("I26")
 def test_destroyed_site_loses_only_writes_that_are_newer_than_its_lag(ring):
     def lag_ms():
         nodes = {name: ring.world.hosts[name].node for name in ring.sites["us"]}

@@ -73,6 +73,7 @@ def test_an_edited_list_changes_no_table_after_a_founder_was_lost(loss: str) -> 
     assert tables(world) == before
 
 
+@pytest.mark.invariant("G10")
 @pytest.mark.quick
 def test_a_founder_that_ignores_its_own_state_cannot_complete_its_poll(
     monkeypatch: pytest.MonkeyPatch,

@@ -120,6 +120,7 @@ def test_functions_that_the_swarm_does_not_reach_and_their_tests_exist() -> None
         assert f"\ndef {name}(" in (ROOT / file).read_text("utf-8"), f"{test} does not exist"
 
 
+@pytest.mark.invariant("I16")
 @pytest.mark.quick
 def test_recording_does_not_change_the_digest() -> None:
     job = Job(1, draw=replace(short(1), load_ms=200, kinds=()))

@@ -35,6 +35,7 @@ def compare(selection: str, outage: str, nodes: int, has_new_clients: bool) -> N
     assert not differences, f"{len(differences)} of {len(compared)} histories differ"
 
 
+@pytest.mark.invariant("I43")
 @pytest.mark.parametrize("outage", OUTAGES)
 def test_an_outage_changes_no_result_of_the_core_calls(outage):
     compare("core", outage, 3, has_new_clients=True)

@@ -77,6 +77,7 @@ def test_clients_leave_a_slow_primary_and_return_when_it_recovers(fault, why):
         assert kv["k"] == 1
 
 
+@pytest.mark.invariant("I27")
 @pytest.mark.quick
 def test_a_new_client_avoids_the_slow_node_from_its_first_call():
     with server_ring() as ring:
@@ -292,6 +293,7 @@ def test_each_kind_of_transfer_fills_a_thin_link_without_repeats(how, mbit, rtt)
         assert total(ring, "hints_unanswered") + total(ring, "pages_lost") == 0
 
 
+@pytest.mark.invariant("I28")
 @pytest.mark.quick
 @pytest.mark.usefixtures("early_hints")
 def test_a_backlog_that_builds_up_behind_lost_hints_defers_anti_entropy():

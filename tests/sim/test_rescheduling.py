@@ -23,6 +23,7 @@ def change(world: PodScheduler, what: str, **body: Any) -> dict[str, Any]:
 # --- bootstrap ------------------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("G8")
 @pytest.mark.quick
 @pytest.mark.parametrize("order", list(permutations(FOUNDERS)), ids="".join)
 def test_founders_form_one_ring_in_any_order(order: tuple[str, ...]) -> None:

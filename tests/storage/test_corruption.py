@@ -510,6 +510,7 @@ def test_repair_interrupted_by_a_kill_completes_at_the_next_start(
 # --- repair regressions ---------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("S4")
 @pytest.mark.quick
 def test_get_of_the_first_or_last_row_of_a_lost_block_reports_the_loss(
     killed: corrupt_store.Rows, tmp_path: Path

@@ -126,6 +126,7 @@ def check_saved(path, mistake, is_appended, durability="fsync"):
         assert (keys_of(store), store.unclean, store.lost_log) == (expected, False, None)
 
 
+@pytest.mark.invariant("S6")
 @on_each_engine
 @pytest.mark.parametrize("durability", ["fsync", "interval"])
 @pytest.mark.parametrize("mistake", [delete, rename, rotate, replace_with_copy])
@@ -268,6 +269,7 @@ def test_reopening_without_the_log_stops_the_store(path, monkeypatch):
             write(store, b"b")
 
 
+@pytest.mark.invariant("S6")
 @on_each_engine
 def test_a_moved_directory_pauses_writes_until_it_returns(path, tmp_path):
     with closing(open_n1(path)) as store:

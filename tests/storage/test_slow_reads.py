@@ -175,6 +175,7 @@ def test_get_of_a_prefetched_row_reads_nothing(store, monkeypatch):
     assert 0 < 4_500 * len(kept) <= CACHE_BYTES * disk_store.PREFETCHED_SHARE
 
 
+@pytest.mark.invariant("S5")
 @pytest.mark.quick
 @pytest.mark.parametrize("is_in_flight", [False, True])
 @pytest.mark.parametrize("end_batch", ["commit", "write", "has_free_space"])

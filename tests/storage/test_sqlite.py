@@ -176,6 +176,7 @@ def test_failed_sync_stops_the_store(tmp_path, monkeypatch):
         open_n1(tmp_path)
 
 
+@pytest.mark.invariant("S2")
 @pytest.mark.quick
 def test_commit_uses_a_full_sync_where_the_platform_has_one(tmp_path, engine, monkeypatch):
     with closing(open_n1(tmp_path, engine)) as store:
@@ -499,6 +500,7 @@ def test_synced_commits_missing_from_the_log_are_detected(tmp_path, monkeypatch,
     assert bool(batches) == (damage != "deleted")
 
 
+@pytest.mark.invariant("S1")
 @pytest.mark.quick
 def test_torn_write_that_was_not_synced_is_dropped_whole(tmp_path):
     with closing(open_n1(tmp_path / "n1")) as store:

@@ -346,6 +346,7 @@ def some_key(rng: random.Random) -> bytes:
 # --- A commit that fails -------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("S3")
 def test_failed_commit_makes_all_later_calls_fail(disk: Disk) -> None:
     fill(disk.store, b"a")
     disk.store.commit()
@@ -380,6 +381,7 @@ def test_close_raises_if_its_final_write_fails(tmp_path: Path) -> None:
         store.close()
 
 
+@pytest.mark.invariant("S3")
 @on_each_engine
 def test_read_error_fails_the_store_instead_of_returning_none(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
@@ -566,6 +568,7 @@ def count_syncs(store: Any) -> list[str]:
     return seen
 
 
+@pytest.mark.invariant("S2")
 @on_each_engine
 def test_interval_store_syncs_once_per_interval_and_on_request(tmp_path: Path) -> None:
     clock = Clock()
@@ -983,6 +986,7 @@ def keys_of(store: MemoryStore) -> bytes:
     return b"".join(key for key, _ in store.scan(OBJECTS))
 
 
+@pytest.mark.invariant("S4")
 @pytest.mark.parametrize("read", ["get", "scan", "compact"])
 def test_loss_is_reported_before_the_call_that_finds_it_returns(read):
     store = corrupt_store()

@@ -95,6 +95,7 @@ def killed_log(path: Path) -> Path:
     return log
 
 
+@pytest.mark.invariant("S1")
 @pytest.mark.rocksdb
 def test_a_torn_last_batch_is_dropped_whole(tmp_path: Path) -> None:
     log = killed_log(tmp_path / "n1")

@@ -178,6 +178,7 @@ def test_a_key_can_be_watched_from_now(group, key):
     assert change(watch) == (key, ["open"])
 
 
+@pytest.mark.invariant("I19")
 def test_intermediate_states_are_skipped(group):
     watch = group.watch(from_now=True)
     for level in range(5):

@@ -31,7 +31,7 @@ def siblings_of(response: m.WithValues) -> list[Any]:
 
 
 def response_of(op: Op) -> Any:
-    """Return a finished operation's response (see `ANSWERS`), or raise its error."""
+    """Return a finished operation's response, or raise its error."""
     if op.error is not None:
         raise op.error
     response = op.response

@@ -29,7 +29,7 @@ OUTCOMES = {
 KINDS: dict[type[m.Message], str] = {m.Get: "get", m.Put: "put", m.Scan: "scan", m.Range: "range"}
 # The upper bounds of the histogram buckets in ms, the same as on the nodes.
 BOUNDS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000)
-RESPONSE_BITS = 8  # a key of `latencies` is the latency in ms << ANSWER_BITS | response type
+RESPONSE_BITS = 8  # a key of `latencies` is the latency in ms << RESPONSE_BITS | response type
 # Beyond this many entries, long latencies are rounded to their leading bits.
 LATENCIES_MAX, LEADING_BITS = 2_000, 6
 BUCKETS_MAX = 100  # that are counted separately

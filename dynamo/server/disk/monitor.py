@@ -1,4 +1,4 @@
-"""Samples the use of a node's disk, and reports what fills it and how soon (`disk_forecast`)."""
+"""Samples the use of a node's disk, and reports what fills it and how soon (`forecast`)."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ Ended = Callable[[Op], None]
 
 
 class Caller(Stamping):
-    """A client session in a world: executes operations and reports their outcomes."""
+    """A client engine in a world: executes operations and reports their outcomes."""
 
     def __init__(
         self, name: str, world: World, rng: random.Random, via: str = "", site: str = ""
@@ -107,9 +107,9 @@ class Caller(Stamping):
         self._report()
 
     def _report(self) -> None:
-        session = self.engine
-        while session.operations.completed:
-            for op in session.take_completed():
+        engine = self.engine
+        while engine.operations.completed:
+            for op in engine.take_completed():
                 self._ended.pop(op)(op)
 
     # --- endpoint interface ---------------------------------------------------------------------

@@ -48,7 +48,7 @@ SETTLE_MS = 300  # time for all nodes to hear from each other after starting
 WINDOW_MS = 500  # faults are generated one window of this length at a time
 READY_MS = 3_000  # as in `dynamo.local`; with a peer down, some partitions may be unable to sync
 LOG_LINES_MAX = 40_000
-RTT_S_MAX = 0.8  # a move needs a round trip within `paxos.ATTEMPT_MS`
+RTT_S_MAX = 0.8  # a move needs a round trip within `paxos.rules.ATTEMPT_MS`
 OPERATOR = b"(operator)"  # the client token of `_World.command`
 
 # The timeouts of `dynamo.local`, so that a failed node is marked DOWN as quickly.

@@ -739,6 +739,7 @@ def test_concurrent_changes_are_replanned_once_and_identically_on_every_node(see
             side.cluster.check()
 
 
+@pytest.mark.invariant("K1")
 @pytest.mark.quick
 def test_concurrent_joins_give_the_same_plan_as_a_double_join() -> None:
     """If no data has moved yet, replanning from the current owners gives the joint plan."""
@@ -855,6 +856,7 @@ def test_replanning_is_skipped_when_all_members_are_leaving() -> None:
     check_wanted(left.cluster, config)
 
 
+@pytest.mark.invariant("K2")
 @pytest.mark.quick
 def test_changes_on_both_sides_of_a_network_partition_are_replanned_once() -> None:
     manual_ring = ManualRing(6, partitions=16, gossip_ms=20)

@@ -57,6 +57,7 @@ def test_there_is_no_bound_for_a_site_that_lacks_partitions():
     assert manual_ring.lag() is None
 
 
+@pytest.mark.invariant("Z4")
 @pytest.mark.quick
 def test_an_open_put_and_then_its_hint_hold_the_bound_back():
     manual_ring = two_sites()

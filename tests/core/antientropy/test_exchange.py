@@ -48,6 +48,7 @@ def test_missed_writes_are_repaired_without_a_read():
     assert [manual_ring.values(c, key) for key in keys] == [[f"v-{key}"] for key in keys]
 
 
+@pytest.mark.invariant("I1", "I5")
 def test_repair_copies_rows_in_both_directions():
     manual_ring = ManualRing(replica_timeout_ms=100_000)
     a, b, c = manual_ring.owners()
@@ -170,6 +171,7 @@ def test_a_fresh_ring_is_ready_once_its_members_have_met():
     assert lone.read("n1") == ["v"]
 
 
+@pytest.mark.invariant("I14")
 def test_corrupt_record_is_quarantined_and_repaired():
     """I14: a corrupt record is neither returned nor treated as absent; peers repair it."""
     manual_ring = ManualRing()
@@ -240,6 +242,7 @@ def test_in_flight_write_does_not_trigger_a_key_comparison():
     assert roots_agree(manual_ring)
 
 
+@pytest.mark.invariant("X1")
 def test_two_wiped_replicas_do_not_mark_each_other_synced():
     """X1: their root hashes are equal only because both are empty."""
     manual_ring = ManualRing(r=1, w=3)

@@ -82,6 +82,7 @@ CALLS = {
 }
 
 
+@pytest.mark.invariant("I40")
 @pytest.mark.quick
 def test_every_call_that_needs_a_lost_key_raises_and_changes_nothing(ring):
     before = rows(ring)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo.core.rows import tree_rebuild
 from tests.support.rings.manual.base import ManualRing
 
 
+@pytest.mark.invariant("X1")
 def test_a_wiped_replica_syncs_with_enough_replicas_to_overlap_every_write():
     """With R=1 and W=2, one other replica is not enough: it may be the one without the write."""
     manual_ring = ManualRing(partitions=1, r=1, w=2)
@@ -26,6 +29,7 @@ def test_a_wiped_replica_syncs_with_enough_replicas_to_overlap_every_write():
     assert manual_ring.values(b) == ["v1"]
 
 
+@pytest.mark.invariant("M3")
 def test_a_wiped_replica_does_not_match_replicas_whose_trees_are_unknown(monkeypatch):
     manual_ring = ManualRing(partitions=1)
     a, b, c = manual_ring.owners()

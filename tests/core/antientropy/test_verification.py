@@ -38,6 +38,7 @@ def walk(first_req, unconfirmed):
     )
 
 
+@pytest.mark.invariant("Z4")
 def test_equal_roots_from_before_the_restart_do_not_count(manual_ring, verification):
     latest_request(manual_ring)
     verification.restart()

@@ -68,6 +68,7 @@ def test_arbitrary_bytes_raise_malformed(raw):
         frames.decode_frame(raw, TAG, m.FROM_PEER)
 
 
+@pytest.mark.invariant("I14")
 @given(st.data())
 def test_flipped_bit_is_detected(data):
     """In 2008, one flipped bit in gossip without a checksum took S3 down for hours."""

@@ -43,6 +43,7 @@ def ring() -> SlowSyncManualRing:
     return SlowSyncManualRing()
 
 
+@pytest.mark.invariant("N1", "I12")
 @pytest.mark.parametrize("flags", [m.SLOPPY, m.SLOPPY | m.DURABLE])
 @pytest.mark.parametrize("order", [("n1", "n2"), ("n2", "n1")])
 def test_put_waits_for_the_syncs_of_its_coordinator_and_a_replica(ring, order, flags):
@@ -62,6 +63,7 @@ def test_sync_does_not_cover_writes_after_its_start(ring):
     assert isinstance(ring.answer(second), m.PutOk)
 
 
+@pytest.mark.invariant("N1")
 def test_a_put_with_w_1_waits_for_a_sync_that_began_after_its_write(ring):
     first, second = ring.begin_put("a", w=1), ring.begin_put("b", w=1)
     ring.end_syncs("n1")

@@ -44,6 +44,7 @@ def assert_time_of(ring: Ring, median: str, names: Iterable[str]) -> None:
     assert max(map(abs, errors_ms.values())) <= SLACK_MS, errors_ms
 
 
+@pytest.mark.invariant("L3")
 @pytest.mark.parametrize("down", [["n5"], ["n4", "n5"], ["n3", "n4", "n5"]], ids=len)
 def test_restarted_nodes_keep_the_ring_time_while_others_are_down(down):
     with skewed_ring(nodes=5) as ring:

@@ -218,6 +218,7 @@ def test_revocation_wins_over_concurrent_rotation() -> None:
     assert not here.keys["n2"].publics
 
 
+@pytest.mark.invariant("A1", "A3")
 @pytest.mark.parametrize(
     ("body", "sentence"),
     [
@@ -264,6 +265,7 @@ def test_ring_without_authentication_refuses_to_create_keys() -> None:
         change_key(ring, new("shop", "s", ("read", "", "")))
 
 
+@pytest.mark.invariant("A3")
 @pytest.mark.parametrize("last", ["n2", "nodes"])
 def test_the_last_key_of_any_member_cannot_be_revoked(last: str) -> None:
     state = cluster()

@@ -136,6 +136,7 @@ def test_merge_is_independent_of_order_and_duplicates(sent, rng):
     one.check()
 
 
+@pytest.mark.invariant("G1")
 @given(st.lists(items(), max_size=40))
 def test_two_nodes_converge_after_exchanging_all_items(sent):
     """G1: they merge each other's current state, not the original updates."""
@@ -178,6 +179,7 @@ def test_task_limit_keeps_the_latest_tasks_in_any_order():
     one.check()
 
 
+@pytest.mark.invariant("G1", "I10")
 def test_older_item_never_replaces_a_newer_one():
     """Invariants G1 and R3."""
     some = cluster()
@@ -201,6 +203,7 @@ def test_local_change_must_be_newer_than_the_current_item():
 # --- G2 -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("G2")
 @given(st.sampled_from([it.LEFT, it.REMOVED]), st.lists(items(), max_size=20))
 def test_left_and_removed_statuses_are_final(status, sent):
     """Invariant G2."""
@@ -267,6 +270,7 @@ BAD = [
 ]  # fmt: skip
 
 
+@pytest.mark.invariant("G3")
 @pytest.mark.parametrize(("key", "item"), BAD)
 def test_invalid_item_is_rejected_without_effect(key, item):
     """G3: one flipped bit in a gossiped counter can stop a whole ring."""
@@ -344,6 +348,7 @@ def test_number_of_node_records_is_bounded():
 # --- G4 -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("G4")
 def test_node_refutes_a_newer_false_record_of_itself():
     """Invariant G4."""
     some = cluster()
@@ -386,6 +391,7 @@ def test_unchanged_restart_keeps_the_incarnation():
 # --- G5 and bootstrap -----------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("G5")
 def test_empty_store_does_not_serve_until_confirmed_by_a_peer():
     """G5: a lost disk looks like a new one."""
     some = cluster()

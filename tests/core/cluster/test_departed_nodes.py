@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.gossip import GONE_ROUNDS
@@ -39,6 +41,7 @@ def test_change_of_a_removed_node_does_not_reach_the_ring_through_an_empty_node(
     assert weights == {"n1": 7, "n2": 1, "n3": 1}
 
 
+@pytest.mark.invariant("G2")
 def test_removed_node_accepts_a_replica_that_only_it_had_removed() -> None:
     """Otherwise it could not restore its quarantined rows to that replica."""
     some = removed_after_its_own_change("w/n3", DesiredStatus(2, REMOVED, 1, 0))

@@ -95,6 +95,7 @@ def test_send_failure_makes_a_peer_suspect_immediately():
     assert watch.detector.state("n1") == UP, "the local node is always up"
 
 
+@pytest.mark.invariant("L1")
 def test_failure_detection_never_changes_partition_ownership():
     """L1: liveness affects only the choice of fallback nodes and the read order."""
     manual_ring = ManualRing(nodes=5)
@@ -131,6 +132,7 @@ def test_next_due_time_is_within_one_probe_interval():
         manual_ring.run(7)
 
 
+@pytest.mark.invariant("R1")
 def test_configured_member_list_does_not_change_an_existing_ring():
     """R1: deriving owners from a changed list would send requests to the wrong nodes."""
     manual_ring = ManualRing()
@@ -399,6 +401,7 @@ def test_suspicion_timeout_in_a_large_ring_runs_from_the_failed_probe():
     assert at["probe"][1] == first + 100, "a suspect is probed out of turn"
 
 
+@pytest.mark.invariant("L2")
 def test_a_pause_does_not_count_against_a_peer_that_was_being_probed() -> None:
     """L2: the response to the probe is still in the socket when the node resumes."""
     detector = fast_detector("n1", ["n2"])

@@ -11,6 +11,7 @@ from tests.support.rings.manual.base import ManualRing
 VALUE_BYTES = 10_000
 
 
+@pytest.mark.invariant("H6")
 def test_unacknowledged_hints_exceed_the_window_by_at_most_one():
     manual_ring = ManualRing(partitions=1)
     a, _, c = manual_ring.owners()

@@ -127,6 +127,7 @@ def test_two_empty_members_do_not_confirm_each_other():
     assert not some.cluster("n9").confirmed
 
 
+@pytest.mark.invariant("G5")
 @pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
 def test_an_empty_member_with_an_incomplete_state_confirms_no_other(restarts):
     """G5: it has every status and the whole table, but its peer failed before sending the rest."""
@@ -371,6 +372,7 @@ def test_founder_of_a_large_ring_queries_only_some_peers_at_once():
 # --- removed nodes --------------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("I11")
 @pytest.mark.parametrize("disk", ["kept", "lost", "lost, and joins"])
 def test_removed_node_learns_of_its_removal_on_first_contact(disk):
     """Invariant G2."""
@@ -400,6 +402,7 @@ def test_removed_node_is_notified_at_its_new_address():
     assert some.cluster("n1").closed[0] == m.NOT_A_MEMBER
 
 
+@pytest.mark.invariant("Y6")
 def test_requests_from_a_removed_node_are_dropped_with_rate_limited_notices():
     some = GossipManualRing(gossip_ms=1000)
     some.isolate("n1")
@@ -562,6 +565,7 @@ def test_ring_settings_are_compared_by_effective_value():
 # --- invalid input --------------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("G3")
 def test_invalid_item_is_counted_and_dropped_while_valid_items_spread():
     """Invariant G3."""
     some = GossipManualRing(nodes=4)

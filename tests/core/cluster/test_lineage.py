@@ -13,6 +13,7 @@ from dynamo.core.cluster.lineage import FOREIGN_MS, FRESH, new_disk_id
 from tests.support.rings.manual.base import ManualRing
 
 
+@pytest.mark.invariant("G6")
 def test_frames_are_accepted_only_from_a_ring_that_shares_a_disk_id() -> None:
     manual_ring = ManualRing()
     manual_ring.nodes["n1"].lineage.adopt((1, 2, 3))
@@ -45,6 +46,7 @@ def ring_of(*years: int) -> tuple[int, ...]:
     return tuple(new_disk_id((x - 1970) * 365 * 86_400_000, random.Random(x)) for x in years)
 
 
+@pytest.mark.invariant("G8")
 @pytest.mark.parametrize(
     ("own", "other", "senders", "survivors"),
     [
@@ -74,6 +76,7 @@ def test_another_ring_may_be_the_original_only_if_it_is_not_newer_and_has_no_fou
     assert lineage.survivors(manual_ring.now + FOREIGN_MS) == []
 
 
+@pytest.mark.invariant("G7")
 def test_frames_of_an_earlier_holder_of_a_name_are_dropped() -> None:
     """Invariant G7."""
     manual_ring = ManualRing()

@@ -8,6 +8,7 @@ from dynamo.core.cluster.peer_history import STALLS
 from tests.support.rings.manual.base import ManualRing
 
 
+@pytest.mark.invariant("L4")
 def test_slow_replicas_are_asked_last_but_still_count() -> None:
     """Invariant L4."""
     manual_ring = ManualRing(4)
@@ -26,6 +27,7 @@ def test_slow_replicas_are_asked_last_but_still_count() -> None:
     assert manual_ring.read(other, r=1) == ["v"]
 
 
+@pytest.mark.invariant("L5")
 @pytest.mark.parametrize(("nodes", "slow_max"), [(3, 1), (4, 1), (5, 2)])
 def test_a_node_considers_fewer_than_half_of_its_site_slow(nodes: int, slow_max: int) -> None:
     """Invariant L5."""

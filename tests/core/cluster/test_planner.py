@@ -107,6 +107,7 @@ def test_survivors_keep_their_position_and_newcomers_take_the_gaps() -> None:
     assert after[0][1] in "de"
 
 
+@pytest.mark.invariant("P1", "P4")
 def test_invalid_tables_are_repaired() -> None:
     """A merge of concurrent changes can produce duplicates, non-members and overlong lists."""
     members = flat(4)
@@ -127,6 +128,7 @@ def test_fewer_members_than_n_give_shorter_lists_that_grow_back() -> None:
     assert three == [("n1", "n2", "n3")] * 16
 
 
+@pytest.mark.invariant("P3")
 def test_the_order_of_members_makes_no_difference() -> None:
     for rng, partitions, n, zones in histories(seed=3, count=20):
         members = {f"m{i}": (f"z{i % zones}", rng.randint(1, 3)) for i in range(rng.randint(1, 14))}
@@ -164,12 +166,14 @@ def test_bootstrap_makes_every_node_first_equally_often(count: int) -> None:
     assert max(firsts.values()) <= -(-256 // count)
 
 
+@pytest.mark.invariant("P2")
 def test_weights_are_honoured_until_a_node_holds_every_partition() -> None:
     members = {"a": ("", 1), "b": ("", 1), "c": ("", 2), "d": ("", 100)}
     held = loads(plan(empty(64), members, 3), members)
     assert held == {"a": 32, "b": 32, "c": 64, "d": 64}
 
 
+@pytest.mark.invariant("P1")
 def test_zones_come_before_balance() -> None:
     """Three zones of 4, 3 and 3 nodes get one replica each, even though load is then uneven."""
     members = {f"n{i}": ("abc"[i % 3], 1) for i in range(10)}

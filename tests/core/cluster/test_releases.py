@@ -54,6 +54,7 @@ class MixedReleaseManualRing(ManualRing):
         return [(src, dst) for src, dst, message in self.sent if type(message) is m.RelayScan]
 
 
+@pytest.mark.invariant("I39")
 @pytest.mark.parametrize("release", UNSUPPORTED)
 @pytest.mark.parametrize("upgrade", ["0.10.0", ""])
 def test_an_unsupported_peer_is_down_until_it_is_upgraded(release, upgrade):
@@ -127,6 +128,7 @@ def test_a_lost_request_for_the_version_is_repeated():
     assert manual_ring.states("n3") == {"down"}
 
 
+@pytest.mark.invariant("I39")
 def test_the_gate_is_open_only_while_every_member_runs_this_release():
     manual_ring = MixedReleaseManualRing()
     assert manual_ring.gates() == {True}

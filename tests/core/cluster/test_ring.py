@@ -41,6 +41,7 @@ def test_keys_spread_evenly_over_partitions():
     assert max(counts.values()) < 1_150
 
 
+@pytest.mark.invariant("R1", "R2")
 @pytest.mark.parametrize("count", [1, 2, 3, 5, 9])
 def test_every_node_computes_the_same_table_from_members_in_any_order(count):
     """Invariants R1 and R2."""
@@ -67,6 +68,7 @@ def test_fallbacks_are_the_usable_non_replica_nodes():
     )
 
 
+@pytest.mark.invariant("R3")
 def test_ownership_register_never_goes_backwards():
     """R3: merge is the maximum of (ver, phase, tie), in any order."""
     table = OwnershipTable(members(4), 3, 8)

@@ -55,6 +55,7 @@ def test_unset_clock_is_ignored():
     assert ring(0, never, HOUR_MS)[1] == (HOUR_MS, never - HOUR_MS)
 
 
+@pytest.mark.invariant("L3")
 def test_all_nodes_agree_on_ring_time_despite_skew():
     rng = random.Random(7)
     for _ in range(500):

@@ -32,6 +32,7 @@ def hints(ring):
     return ring.nodes["n1"].hints.counts()
 
 
+@pytest.mark.invariant("H7")
 @pytest.mark.quick
 @pytest.mark.parametrize("timeout_ms", [50, 250, 10_000])
 def test_a_queued_put_is_sent_once_whatever_the_timeout_of_its_client(timeout_ms):

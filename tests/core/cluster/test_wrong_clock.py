@@ -96,6 +96,7 @@ def test_renewal_starts_at_the_later_clock(renewal, conflicts):
         assert_safe_times(ring, "n1", written_ms)
 
 
+@pytest.mark.invariant("L3")
 @pytest.mark.quick
 def test_cache_increment_and_crdt_update_start_at_the_later_clock():
     with ring_with_wrong_clock("n2", -HOUR_MS, nodes=3) as ring:

@@ -267,6 +267,7 @@ def compare(scenario: str, seed: int, frames: int) -> None:
     assert 0 < separated < batched or len(manual_ring.nodes) == 1
 
 
+@pytest.mark.invariant("C7")
 @pytest.mark.parametrize(
     "scenario",
     [pytest.param(x, marks=pytest.mark.quick) if x == "three nodes" else x for x in SCENARIOS],

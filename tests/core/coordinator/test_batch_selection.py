@@ -203,6 +203,7 @@ def stop(manual_ring: PairedManualRing, name: str) -> None:
     manual_ring.until(lambda: not any(x.detector.usable(name) for x in manual_ring.nodes.values()))
 
 
+@pytest.mark.invariant("C7")
 @pytest.mark.parametrize(
     ("down", "via", "routing"),
     [("n3", "n1", m.PREFERRED), ("n1", "n2", 0), ("n1", "n2", m.SUBSTITUTE)],

@@ -200,6 +200,7 @@ def test_retry_looks_up_its_put_id_on_read_replicas():
 # --- fencing --------------------------------------------------------------------------------------
 
 
+@pytest.mark.invariant("F1")
 @pytest.mark.parametrize("here", [STABLE, COPYING, SWITCHED, DONE])
 @pytest.mark.parametrize("there", [STABLE, COPYING, SWITCHED, DONE])
 def test_request_is_served_only_when_ownership_registers_match(here, there):
@@ -299,6 +300,7 @@ def test_replica_without_a_register_learns_it_from_a_put():
     assert manual_ring.ownership(manual_ring.b) == manual_ring.r0
 
 
+@pytest.mark.invariant("F3")
 def test_retries_to_a_replica_that_keeps_refusing_are_bounded():
     """F3: a peer that keeps refusing is treated as unresponsive."""
     manual_ring = PausedMoveManualRing()
@@ -421,6 +423,7 @@ def held_up_put(w: int = 2, phase: int = COPYING) -> PausedMoveManualRing:
     return manual_ring
 
 
+@pytest.mark.invariant("F2")
 def test_retargeted_put_keeps_acknowledgements_and_needs_both_replica_lists():
     """F2: a and b have it. W=3 of both (a, b, c) and (a, b, d) needs only c and d."""
     manual_ring = held_up_put(w=3)
@@ -481,6 +484,7 @@ def left_by_the_coordinator() -> tuple[PausedMoveManualRing, m.Message | None]:
     return manual_ring, manual_ring.put(manual_ring.a, "v", flags=0)
 
 
+@pytest.mark.invariant("C4")
 def test_coordinator_that_lost_the_partition_does_not_count_itself(monkeypatch):
     """C4: it may drop its data at any time, and reads no longer go to it."""
     manual_ring, answer = left_by_the_coordinator()

@@ -50,6 +50,7 @@ def test_only_the_two_exits_respond_to_the_client_of_an_operation():
     assert functions_with(responds_to_an_operation) == expected | interim | batched
 
 
+@pytest.mark.invariant("C1")
 @pytest.mark.parametrize("first", [SUCCESS, FAILURE])
 @pytest.mark.parametrize("second", [SUCCESS, FAILURE])
 def test_only_the_first_outcome_is_sent_and_a_failure_closes_the_operation(first, second):

@@ -123,6 +123,7 @@ def test_repair_first_read_waits_for_read_repair():
     assert isinstance(manual_ring.answer(), m.GetOk)
 
 
+@pytest.mark.invariant("C3", "I13")
 def test_with_two_replicas_down_sloppy_put_succeeds_and_strict_put_fails():
     manual_ring = ManualRing(nodes=5)
     a, b, c = manual_ring.owners()

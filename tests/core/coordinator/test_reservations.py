@@ -68,6 +68,7 @@ def test_a_waiting_put_is_overwritten_by_a_put_that_was_sent_later(key):
     assert key.values == ["b"]
 
 
+@pytest.mark.invariant("C6", "I23")
 def test_a_put_is_not_overwritten_by_a_round_that_may_have_been_sent_before_it_began(key):
     conflict = key.response(key.send("a"))
     late = key.send("late")
@@ -92,6 +93,7 @@ def test_an_overwritten_put_fails_if_the_other_one_does(key):
     assert (key.response(c).code, key.response(c).maybe_applied) == (m.TIMED_OUT, 0)
 
 
+@pytest.mark.invariant("C6")
 @pytest.mark.parametrize(
     "options",
     [

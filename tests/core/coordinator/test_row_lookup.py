@@ -32,6 +32,7 @@ def assert_starts_from_zero(ring: Ring, name: str) -> None:
     assert ring.client().get("hits", r=2) == 1
 
 
+@pytest.mark.invariant("T8")
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("offset_s", [0, 0.25, 0.5, 0.75])
 def test_an_update_just_after_a_blip_sees_the_delete(nodes, offset_s):
@@ -165,6 +166,7 @@ def test_an_update_that_needs_a_replica_waits_for_its_row_and_is_applied_once():
     assert manual_ring.merged(first, r=3) == 1
 
 
+@pytest.mark.invariant("T8")
 def test_an_empty_replica_does_not_complete_a_lookup():
     manual_ring = ManualRing()
     first, second, third = manual_ring.owners()

@@ -69,6 +69,7 @@ def test_replicas_learn_the_ids_that_a_carried_put_superseded(manual_ring):
     assert b"missed".ljust(16, b".") in manual_ring.nodes["n2"].replica.superseded_ids
 
 
+@pytest.mark.invariant("C8")
 @pytest.mark.parametrize(
     "option", [{"w": 3}, {"pw": 2}, {"flags": 0}, {"timeout_ms": 500}, {"attempt": 1}], ids=str
 )
@@ -78,6 +79,7 @@ def test_a_put_is_not_carried_by_one_with_other_options(manual_ring, option):
     assert manual_ring.count("puts_carried") == 0
 
 
+@pytest.mark.invariant("C8")
 def test_a_put_is_not_carried_by_one_whose_row_has_lost_it(manual_ring):
     node, (first, second) = manual_ring.nodes["n1"].node, siblings(manual_ring, 2)
     record = manual_ring.record("n1")

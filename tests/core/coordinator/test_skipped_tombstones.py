@@ -199,6 +199,7 @@ def test_a_quorum_combines_a_page_that_skips_with_one_that_does_not(manual_ring,
 # --- a key in a span is written again -------------------------------------------------------------
 
 
+@pytest.mark.invariant("Y11")
 @pytest.mark.parametrize("key", [DELETED[0], INSIDE, INSIDE * 1_000, DELETED[-1]])
 def test_a_put_is_listed_by_its_coordinator_and_replicas(manual_ring, key):
     assert isinstance(manual_ring.put("n1", key=key), m.PutOk)
@@ -233,6 +234,7 @@ def test_a_batch_of_puts_is_listed(monkeypatch):
         manual_ring.assert_lists_again(name, keys)
 
 
+@pytest.mark.invariant("Y11")
 def test_a_hint_on_a_replica_is_listed(manual_ring):
     manual_ring.lose = only()
     manual_ring.nodes["n1"].hints.add(

@@ -56,6 +56,7 @@ def test_increments_across_a_network_partition_are_merged_on_read_and_update():
     assert manual_ring.merged(a) == 4
 
 
+@pytest.mark.invariant("T4", "I7")
 def test_retry_on_the_same_node_is_applied_once_even_after_later_updates():
     manual_ring = at_work()
     a = manual_ring.owners()[0]

@@ -38,6 +38,7 @@ def finish_count(hints: Hints) -> None:
         hints.count_slice()
 
 
+@pytest.mark.invariant("H4")
 def test_startup_counts_one_slice_and_the_rest_is_delivered_later(restarted):
     manual_ring, hint_target, spare, _ = restarted
     hints = manual_ring.nodes[spare].hints
@@ -56,6 +57,7 @@ def test_a_slice_of_the_count_is_limited_in_bytes(restarted, monkeypatch):
     assert manual_ring.start(spare).hints.counts() == {hint_target: 1}
 
 
+@pytest.mark.invariant("H4")
 def test_a_node_with_uncounted_hints_never_reports_that_it_has_none(restarted):
     manual_ring, hint_target, spare, keys = restarted
     node = manual_ring.nodes[spare]

@@ -17,6 +17,7 @@ from tests.support.rings.manual.base import ManualRing, value_id
 from tests.support.rings.manual.hints import away, balanced, spare_of
 
 
+@pytest.mark.invariant("H3")
 def test_hint_is_delivered_when_its_target_returns():
     """Dynamo §4.6."""
     manual_ring, hint_target, spare = away()
@@ -107,6 +108,7 @@ def lost_acknowledgement() -> tuple[ManualRing, str]:
     return manual_ring, spare
 
 
+@pytest.mark.invariant("H1", "I9")
 def test_hint_is_deleted_only_after_its_target_acknowledges(monkeypatch):
     """H1: if hints were deleted when sent, a lost message would lose a write."""
     manual_ring, spare = lost_acknowledgement()
@@ -149,6 +151,7 @@ def test_hint_for_the_local_row_is_deleted_although_later_puts_changed_that_row(
     assert (manual_ring.hints(a), manual_ring.values(hint_target)) == (0, ["v1", "v2"])
 
 
+@pytest.mark.invariant("H1")
 def test_hint_for_the_local_row_is_sent_again_if_a_later_put_needed_it():
     """H1: the second put writes an identical hint."""
     manual_ring, a, hint_target = own_hint_in_flight()
@@ -161,6 +164,7 @@ def test_hint_for_the_local_row_is_sent_again_if_a_later_put_needed_it():
     assert (manual_ring.hints(a), manual_ring.values(hint_target)) == (1, ["v1"])
 
 
+@pytest.mark.invariant("I9")
 def test_hint_updated_during_delivery_is_sent_again():
     """H1: the acknowledgement covers the version that was sent, not the current one."""
     manual_ring, hint_target, spare = away()
@@ -243,6 +247,7 @@ def test_hint_limit_does_not_apply_to_hints_needed_for_w():
     )
 
 
+@pytest.mark.invariant("H2")
 def test_a_fallback_node_at_its_limit_stores_only_the_hint_that_is_needed_for_w():
     """Invariant H2."""
     manual_ring, hint_target, spare = away(hint_bytes_max=1, partitions=1)
@@ -275,6 +280,7 @@ def test_fallback_keeps_a_value_whose_successor_it_has_handed_off():
     assert sorted(payload for _, payload in shown.values) == [b"beside", b"old"]
 
 
+@pytest.mark.invariant("H2")
 def test_the_window_counts_from_the_oldest_undelivered_hint():
     manual_ring, hint_target, spare = away(hint_window_ms=100)
     hints = manual_ring.nodes[spare].hints
@@ -500,6 +506,7 @@ def test_rerouted_hint_is_not_sent_to_its_former_target(to_reroute):
     assert balanced(manual_ring, spare)
 
 
+@pytest.mark.invariant("H5")
 def test_hint_for_a_removed_node_waits_for_its_replacement(to_reroute):
     """H5 regression: it went to the remaining replicas, which already had it, leaving a write
     acknowledged by three nodes on two disks."""

@@ -96,6 +96,7 @@ def test_replica_promises_only_for_its_current_register():
     assert paxos.on_promise(NOTHING, base, 9, 5, STABLE) == (YES, AcceptorState(promised=9))
 
 
+@pytest.mark.invariant("V1", "I10")
 def test_ballot_is_promised_once_and_blocks_lower_votes():
     """V2: two proposers with the same ballot must not both get a promise."""
     base = stable(ver=5)
@@ -112,6 +113,7 @@ def test_ballot_is_promised_once_and_blocks_lower_votes():
     )
 
 
+@pytest.mark.invariant("V1")
 def test_switched_register_cannot_be_superseded_or_cancelled():
     moving = ring.advanced(ring.proposal(1, COPYING, CUR, ("a", "b", "d")))
     assert paxos.on_promise(NOTHING, moving, moving.ver + 9, *moving[:2])[0] == NO
@@ -119,6 +121,7 @@ def test_switched_register_cannot_be_superseded_or_cancelled():
     assert paxos.on_vote(NOTHING, moving, moving.ver, moving.ver, 0)[0] == YES
 
 
+@pytest.mark.invariant("V4", "V5")
 def test_proposer_adopts_the_vote_with_the_highest_ballot():
     """V4: this holds whether the vote is to switch or to cancel."""
     base = ring.proposal(1, COPYING, CUR, ("a", "b", "d"))

@@ -33,6 +33,7 @@ LISTS = [
 ]
 
 
+@pytest.mark.invariant("Z1")
 @pytest.mark.parametrize("current", LISTS)
 def test_any_two_vote_quorums_overlap(current):
     """Z1."""
@@ -49,6 +50,7 @@ def test_two_sites_need_both_to_vote_and_three_need_two():
     assert sites.vote_quorum(CONFIG, destroyed, LISTS[0]).is_met(names("e1 e2"))
 
 
+@pytest.mark.invariant("V8", "Z2")
 @pytest.mark.parametrize(
     ("current", "after", "me", "affected"),
     [
@@ -72,6 +74,7 @@ def test_a_move_overlaps_every_local_quorum_of_the_sites_that_it_affects(
         assert not copy.is_met(some) or (some | {me}) & written
 
 
+@pytest.mark.invariant("Z2")
 def test_a_retired_site_is_read_before_the_others_are_written():
     current, after = LISTS[3], names("u1 u2 a1 a2 a3")
     fetch, send = sites.copy_quorums(CONFIG, SITES, current, after, "a1")
@@ -80,6 +83,7 @@ def test_a_retired_site_is_read_before_the_others_are_written():
     assert not sites.can_move(CONFIG, SITES, current, after, names("e1 e2 e3 a1 a2 a3"))
 
 
+@pytest.mark.invariant("Z3")
 @pytest.mark.parametrize(
     ("synced", "unsynced", "expected"),
     [

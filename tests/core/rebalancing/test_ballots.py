@@ -10,6 +10,7 @@ from dynamo.core.paxos import rules as paxos
 from tests.support.rings.manual.moving import STAGES, MovingManualRing
 
 
+@pytest.mark.invariant("V2")
 def test_promises_and_votes_survive_a_restart() -> None:
     """Invariant V2."""
     manual_ring = MovingManualRing()
@@ -27,6 +28,7 @@ def test_promises_and_votes_survive_a_restart() -> None:
     )
 
 
+@pytest.mark.invariant("V6")
 @pytest.mark.parametrize("is_outbid", [False, True])
 def test_a_confirmation_with_a_higher_promise_does_not_start_the_copy(is_outbid: bool) -> None:
     """Invariant V6."""

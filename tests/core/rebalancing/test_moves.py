@@ -260,6 +260,7 @@ def test_another_replica_finishes_phase_2_when_the_driver_dies():
     manual_ring.check_data()
 
 
+@pytest.mark.invariant("V3")
 @pytest.mark.quick
 def test_voted_move_is_completed_after_its_driver_dies():
     """V4: the goal changes, but the move that was voted for is completed first."""
@@ -626,6 +627,7 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
 # --- disk loss and durability ---------------------------------------------------------------------
 
 
+@pytest.mark.invariant("V7")
 @pytest.mark.quick
 def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     """Invariant V7."""
@@ -658,6 +660,7 @@ def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     assert mine.held(manual_ring.partition()) == held[manual_ring.b]
 
 
+@pytest.mark.invariant("V7")
 @pytest.mark.quick
 def test_wiped_replica_abstains_until_earlier_promises_expire():
     """V7: it syncs immediately, but a promise that it forgot may still be in use."""
@@ -692,6 +695,7 @@ def test_late_promises_are_ignored():
     manual_ring.until_done(new, manual_ring.b, manual_ring.c)
 
 
+@pytest.mark.invariant("V2")
 @pytest.mark.quick
 def test_move_messages_are_sent_only_after_a_disk_sync():
     """Invariant V2."""
@@ -908,6 +912,7 @@ def test_write_on_any_two_replicas_reaches_the_incoming_replica(absent):
     assert manual_ring.values(new) == ["v", "w"]
 
 
+@pytest.mark.invariant("V8")
 @pytest.mark.quick
 def test_replica_that_has_not_confirmed_the_move_is_not_a_source():
     """V8: it may still acknowledge writes under the old register."""

@@ -203,6 +203,7 @@ def test_handover_tolerates_lost_and_duplicated_messages(monkeypatch):
     assert sum(manual_ring.nodes[name].stats["offers_unanswered"] for name in OLD) > 3
 
 
+@pytest.mark.invariant("O1")
 @pytest.mark.quick
 def test_rows_are_kept_while_a_replica_is_down(manual_ring):
     """O1: every replica must confirm, not just the reachable ones."""
@@ -327,6 +328,7 @@ def alone(manual_ring: HandoverManualRing, keys: int = 30) -> list[str]:
     return names
 
 
+@pytest.mark.invariant("O4")
 @pytest.mark.quick
 def test_replica_wiped_between_pages_receives_all_pages_again(monkeypatch):
     """O4: it takes the first pages, restarts with an empty disk, and takes the last ones."""
@@ -405,6 +407,7 @@ def test_replica_with_an_older_register_does_not_confirm(manual_ring):
     assert manual_ring.holders(keys) == list(NEW)
 
 
+@pytest.mark.invariant("O2")
 @pytest.mark.quick
 def test_row_changed_during_handover_is_offered_again(monkeypatch):
     """O2: a row changes after its page was confirmed."""
@@ -452,6 +455,7 @@ def test_handover_restores_a_row_that_is_corrupt_on_the_replicas(manual_ring):
     assert manual_ring.nodes["n2"].stats["records_corrupt"] == 1
 
 
+@pytest.mark.invariant("O3")
 @pytest.mark.quick
 def test_rows_are_kept_while_a_put_is_in_flight(manual_ring):
     """O3: the coordinator may need its local row to issue the put again."""
@@ -514,6 +518,7 @@ def test_losing_side_of_a_split_brain_keeps_its_acknowledged_writes(manual_ring)
     assert [manual_ring.nodes[name].replica.keys for name in OLD] == [0, 0, 0]
 
 
+@pytest.mark.invariant("Y6")
 @pytest.mark.quick
 def test_removed_node_offers_nothing_and_keeps_its_rows_and_hints(manual_ring):
     """Invariant Y6."""
@@ -584,6 +589,7 @@ def test_a_node_removed_with_discard_keeps_no_hint_index_entry_or_sync_state(man
     assert not manual_ring.start("n1").replica.trust.synced(0)
 
 
+@pytest.mark.invariant("O5")
 @pytest.mark.quick
 def test_offer_from_an_unknown_node_is_ignored(manual_ring):
     """Invariant O5."""
@@ -694,6 +700,7 @@ def test_superseded_put_ids_are_handed_over_with_the_rows(manual_ring):
     assert manual_ring.read("n4") == ["new"]
 
 
+@pytest.mark.invariant("O6")
 @pytest.mark.quick
 def test_superseded_put_ids_are_ignored_by_a_replica_that_lost_the_rows(manual_ring):
     """O6: it would hide the superseded value without having its successor."""
@@ -815,6 +822,7 @@ def test_handover_to_a_full_disk_is_retried(manual_ring):
     assert manual_ring.holders(keys) == list(NEW)
 
 
+@pytest.mark.invariant("O1")
 @pytest.mark.quick
 def test_offer_is_acknowledged_only_after_a_disk_sync(manual_ring, monkeypatch):
     """O1: with durability "interval", the replica could lose power before its next sync."""
@@ -872,6 +880,7 @@ def test_response_requesting_unoffered_keys_is_dropped(manual_ring):
     assert manual_ring.nodes["n1"].replica.keys == 0
 
 
+@pytest.mark.invariant("O6")
 @pytest.mark.quick
 def test_superseded_put_ids_apply_only_to_the_store_that_received_the_rows() -> None:
     """O6: another store would hide the superseded value without having its successor."""

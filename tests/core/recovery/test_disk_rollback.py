@@ -49,6 +49,7 @@ def written_after(manual_ring: ManualRing, a: str) -> list[str]:
     return manual_ring.read(manual_ring.owners()[1])
 
 
+@pytest.mark.invariant("D6")
 @pytest.mark.parametrize("starts", [0, 1, 3])
 def test_rollback_is_detected_before_the_node_accepts_writes(starts):
     """Invariant D3."""
@@ -129,6 +130,7 @@ def test_isolated_node_serves_after_a_timeout_and_detects_rollback_later():
     assert node.ready
 
 
+@pytest.mark.invariant("D1")
 def test_isolated_rolled_back_node_does_not_reuse_dots():
     """D1 regression: v3 got the dot (a,2), like v1, and one of the two was lost."""
     manual_ring, a = old_copy()

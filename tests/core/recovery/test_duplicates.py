@@ -11,6 +11,7 @@ from dynamo.core.recovery import duplicates as d
 from tests.support.rings.manual.duplicates import DuplicatesManualRing
 
 
+@pytest.mark.invariant("D7")
 def test_clone_started_next_to_its_original_yields_without_effect():
     ring = DuplicatesManualRing()
     ring.put("n1", "v")
@@ -48,6 +49,7 @@ def test_yielded_clone_rejects_writes():
     assert ring.row("copy") == []
 
 
+@pytest.mark.invariant("D7")
 def test_clone_replaces_a_down_node_and_the_returning_original_yields():
     ring = DuplicatesManualRing()
     ring.put("n1", "v")
@@ -149,6 +151,7 @@ def test_clone_lists_its_isolated_writes_after_their_partition_moves(has_finishe
     assert bytes.fromhex(row["key"]) == ring.full("k1")
 
 
+@pytest.mark.invariant("I11")
 def test_exactly_one_of_two_identical_clones_serves():
     ring = DuplicatesManualRing()
     for handle in ("one", "two"):

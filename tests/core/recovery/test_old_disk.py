@@ -45,6 +45,7 @@ def test_old_disk_that_starts_alone_quarantines_its_rows(has_purged, peers_resta
     assert manual_ring.stores["n1"].get(ASIDE, manual_ring.storage_key("k"))
 
 
+@pytest.mark.invariant("Y9")
 def test_no_row_passes_while_gossip_is_lost():
     manual_ring = outdated_ring("n1")
     start_apart(manual_ring, "n1")

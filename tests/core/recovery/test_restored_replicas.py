@@ -75,6 +75,7 @@ def read_fails(manual_ring: ManualRing, via: str) -> bool:
     return not isinstance(manual_ring.get(via, "a", r=1, timeout_ms=200, ms=250), m.GetOk)
 
 
+@pytest.mark.invariant("I37")
 @pytest.mark.parametrize("empty", [0, 1, 2])
 def test_rows_return_when_every_replica_is_restored_or_empty(ring, empty, monkeypatch):
     monkeypatch.setattr(quarantined_keys, "STEP_ROWS", 3)  # so that there are two batches
@@ -89,6 +90,7 @@ def test_rows_return_when_every_replica_is_restored_or_empty(ring, empty, monkey
     )
 
 
+@pytest.mark.invariant("Y10")
 @pytest.mark.parametrize("last_is_current", [True, False])
 def test_reads_fail_until_the_last_replica_has_reported(ring, last_is_current):
     *early, last = ring.replicas
@@ -116,6 +118,7 @@ def test_an_operator_can_force_a_purge_during_the_wait(ring):
     assert ring.quarantined(ring.replicas[0]) == []
 
 
+@pytest.mark.invariant("I37")
 def test_a_current_replica_counts_even_if_it_is_unsynced(ring):
     *old, current = ring.replicas
     ring.restore(*old)
@@ -125,6 +128,7 @@ def test_a_current_replica_counts_even_if_it_is_unsynced(ring):
     ring.assert_serves(*LIVE)
 
 
+@pytest.mark.invariant("Y10")
 def test_no_replica_serves_while_another_has_yet_to_reinstate_its_rows(ring):
     first, second, holder = ring.replicas
     ring.restore(*ring.replicas)

@@ -368,6 +368,7 @@ def test_removed_site_returns_without_changing_the_ring():
         assert "key" not in us.group("group")
 
 
+@pytest.mark.invariant("O5")
 @pytest.mark.quick
 def test_a_handover_from_a_removed_node_is_refused():
     manual_ring = ring_with_removed(("n5",), 1, partitions=1)

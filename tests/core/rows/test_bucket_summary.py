@@ -242,6 +242,7 @@ def test_summary_is_loaded_after_a_clean_shutdown(one):
     assert len(one.scan(SMALL)) == one.rows_read == 20
 
 
+@pytest.mark.invariant("M4")
 @pytest.mark.quick
 @pytest.mark.parametrize("fault", ["saved by 0.6.0", "corrupt", "stale", "crash"])
 def test_scan_reads_rows_until_an_unusable_summary_is_rebuilt(one, fault):

@@ -130,6 +130,7 @@ def test_rows_that_an_older_release_wrote_are_indexed_in_the_background():
     assert [*store.scan(EXPIRY), *store.scan(DUE)] == []
 
 
+@pytest.mark.invariant("Y7")
 def test_the_scrub_corrects_an_index_that_is_wrong():
     manual_ring = collecting_ring(3)
     for key in ("live", "deleted"):

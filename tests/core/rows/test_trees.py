@@ -45,6 +45,7 @@ def follow(trees: MerkleTrees, rows: dict[bytes, int], storage_key: bytes, check
 CHANGES = st.lists(st.tuples(st.sampled_from(KEYS), st.integers(0, 5)), max_size=60)
 
 
+@pytest.mark.invariant("M1")
 @given(CHANGES)
 def test_equal_rows_give_equal_trees_regardless_of_history(changes):
     """M1, riak_core#828: an emptied leaf must equal a leaf that was never used."""
@@ -201,6 +202,7 @@ def test_trees_saved_at_clean_shutdown_are_loaded_only_once(monkeypatch):
     assert OBJECTS in scanned, "the second run crashed without saving its trees"
 
 
+@pytest.mark.invariant("M2")
 def test_tree_saved_by_an_earlier_boot_is_ignored():
     """M2, riak_kv#473: a stale tree would permanently hide later writes."""
     manual_ring = filled(20)

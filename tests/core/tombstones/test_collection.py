@@ -89,6 +89,7 @@ def test_old_contexts_after_collection_do_not_retire_actors():
     assert all(node.stats["actors_retired"] == 0 for node in manual_ring.nodes.values())
 
 
+@pytest.mark.invariant("I36")
 def test_expired_value_is_hidden_and_then_collected():
     manual_ring = collecting_ring()
     manual_ring.put(manual_ring.owners()[0], "v", ttl_ms=500)
@@ -112,6 +113,7 @@ def test_tombstone_with_a_live_sibling_is_not_collected():
 # --- what blocks collection -----------------------------------------------------------------------
 
 
+@pytest.mark.invariant("Y3", "I3")
 def test_unreachable_replica_blocks_collection_and_is_reported():
     """With a fixed grace period, the returning replica would resurrect the value."""
     manual_ring = collecting_ring()
@@ -148,6 +150,7 @@ def test_unreachable_non_replica_also_blocks_collection():
     assert manual_ring.read(away) == []
 
 
+@pytest.mark.invariant("Y1")
 @pytest.mark.parametrize("is_counted", [True, False], ids=["counted", "uncounted"])
 def test_row_on_a_former_replica_blocks_collection(is_counted: bool, monkeypatch):
     """Its handover would bring the deleted value back."""
@@ -173,6 +176,7 @@ def test_row_on_a_former_replica_blocks_collection(is_counted: bool, monkeypatch
     assert is_collected(manual_ring)
 
 
+@pytest.mark.invariant("Y1")
 def test_pending_hint_blocks_collection():
     manual_ring = collecting_ring()
     first, away, _ = manual_ring.owners()
@@ -269,6 +273,7 @@ def old_copy(store: MemoryStore, snapshot, unclean: bool) -> None:
     store.unclean = unclean
 
 
+@pytest.mark.invariant("Y5", "I3")
 @pytest.mark.parametrize("unclean", [True, False])
 def test_restored_disk_does_not_resurrect_a_collected_key(unclean: bool):
     manual_ring = collecting_ring()

@@ -10,6 +10,7 @@ from dynamo.core.values.records import CHECKSUM_BYTES
 from tests.support.rings.manual.tombstones import collecting_ring, delete
 
 
+@pytest.mark.invariant("Y2")
 @pytest.mark.parametrize(("ttl_ms", "is_purged"), [(400, True), (900, False)])
 def test_value_that_expires_after_a_sweep_waits_for_the_next(ttl_ms: int, is_purged: bool) -> None:
     manual_ring = collecting_ring(3, partitions=1)

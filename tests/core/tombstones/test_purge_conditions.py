@@ -36,6 +36,7 @@ def purges(manual_ring: ManualRing, key: str) -> bool:
     return not manual_ring.row(replica, key)
 
 
+@pytest.mark.invariant("Y2")
 def test_a_replica_keeps_a_tombstone_that_is_recent_by_its_own_clock() -> None:
     """Invariant Y2."""
     manual_ring = ring_before_a_purge()
@@ -44,6 +45,7 @@ def test_a_replica_keeps_a_tombstone_that_is_recent_by_its_own_clock() -> None:
     assert purges(manual_ring, "k")
 
 
+@pytest.mark.invariant("Y4")
 def test_a_replica_purges_nothing_while_it_cannot_reach_a_member() -> None:
     """Y4: the member responded to both sweeps, and the leader still reaches it."""
     manual_ring = ring_before_a_purge()
@@ -58,6 +60,7 @@ def test_a_replica_purges_nothing_while_it_cannot_reach_a_member() -> None:
     assert purges(manual_ring, "k")
 
 
+@pytest.mark.invariant("Y7")
 def test_a_wrong_index_entry_does_not_release_a_live_value(monkeypatch: pytest.MonkeyPatch) -> None:
     """Y7: the index says that it expired long ago, and a member that is down blocks the purge."""
     monkeypatch.setattr(ManualRing, "epoch_ms", 1_800_000_000_000)  # a release needs set clocks

@@ -15,6 +15,7 @@ from tests.support.web_sessions import Request
 HOUR_MS = 3_600_000
 
 
+@pytest.mark.invariant("I34")
 def test_rows_and_hints_lose_expired_values_while_a_member_is_down():
     manual_ring = ClockedManualRing()
     first, second, away = manual_ring.owners()
@@ -91,6 +92,7 @@ def test_a_node_that_returns_with_the_value_adopts_the_tombstone():
     assert manual_ring.read(away) == []
 
 
+@pytest.mark.invariant("Y8", "I33")
 @pytest.mark.parametrize("is_alone", [False, True])
 def test_one_wrong_clock_releases_nothing_early(is_alone):
     manual_ring = ClockedManualRing(3)
@@ -170,6 +172,7 @@ def test_a_touch_or_put_beyond_a_network_partition_survives(conflicts):
         assert (left["touched"], left["replaced"]) == (LARGE, "new")
 
 
+@pytest.mark.invariant("I33")
 def test_a_released_value_still_hides_an_older_write_under_last_write_wins():
     with Ring(nodes=3) as ring:
         kv, alone = ring.client(via="n1"), ring.client(via="n3", r=1, w=1)

@@ -42,6 +42,7 @@ def overflow(manual_ring: ManualRing, monkeypatch) -> None:
     purge(manual_ring, "other")
 
 
+@pytest.mark.invariant("I15")
 @pytest.mark.parametrize("has_context", [True, False])
 def test_one_coordinator_resumes_its_actor(has_context):
     manual_ring = collecting_ring(3)

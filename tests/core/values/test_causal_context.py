@@ -86,6 +86,7 @@ def attempts():
     return apply(CrdtState(SET), A, 1, *ops, tag=TAG), apply(retry, B, 1, *ops, tag=TAG)
 
 
+@pytest.mark.invariant("T7")
 def test_removing_one_attempt_of_an_addition_removes_the_other():
     first, retry = attempts()
     assert crdt.value(merged(first, retry), bytes) == {b"x", b"y"}

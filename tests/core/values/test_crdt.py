@@ -146,6 +146,7 @@ def play(steps: list[Any]) -> History:
     return history
 
 
+@pytest.mark.invariant("T2", "T3", "I8")
 @settings(max_examples=150, deadline=None)
 @given(STEPS)
 def test_state_matches_the_event_model(steps):
@@ -156,6 +157,7 @@ def test_state_matches_the_event_model(steps):
         assert cv.encode(cv.decode(cv.encode(state))) == cv.encode(state)
 
 
+@pytest.mark.invariant("T1")
 @settings(max_examples=100, deadline=None)
 @given(STEPS, st.data())
 def test_merging_is_commutative_associative_and_idempotent(steps, data):

@@ -113,6 +113,7 @@ class Model:
         self.alive[dot] = name
 
 
+@pytest.mark.invariant("I4")
 @pytest.mark.parametrize("seed", range(60))
 def test_random_histories_agree_with_sets_of_events(seed):
     """D2: after every step, on every replica, the visible values are those of the model."""
@@ -142,6 +143,7 @@ def test_random_histories_agree_with_sets_of_events(seed):
         assert {(a, i) for a, n, _ in clocks[at] for i in range(1, n + 1)} == models[at].known
 
 
+@pytest.mark.invariant("D2")
 @pytest.mark.parametrize("seed", range(20))
 def test_merge_is_commutative_associative_and_idempotent(seed):
     """D2, on clocks that can occur for one key."""

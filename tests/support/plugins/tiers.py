@@ -4,6 +4,7 @@
     python -m pytest --thorough       those marked `thorough`: all other cheap tests
     python -m pytest --heavy          those marked `heavy`, which `.ci/run --release` adds
     python -m pytest -m slow          long campaigns, which CI does not run
+    python -m pytest --invariant N1   those marked as tests of an invariant
     python -m pytest tests/test_X.py  all tests of a file, except the slow ones; see also --quick
 
 A test with several of the markers is in the latest of their tiers, except that `quick` keeps a test
@@ -54,6 +55,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
             default=[],
             help=f"run only the {tier} tests",
         )
+    parser.addoption("--invariant", metavar="ID", help="run only the tests of this invariant")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -89,6 +91,11 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if tier := selected_tier(config):
-        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
-        items[:] = [item for item in items if tier_of(item) == tier]
+    tier, invariant = selected_tier(config), config.getoption("invariant")
+
+    def is_selected(item: pytest.Item) -> bool:
+        ids = [x for marker in item.iter_markers("invariant") for x in marker.args]
+        return tier in (None, tier_of(item)) and invariant in (None, *ids)
+
+    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
+    items[:] = filter(is_selected, items)
