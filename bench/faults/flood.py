@@ -201,7 +201,7 @@ def main() -> None:
     flood = Flood(FloodPlan(**json.loads(sys.argv[1])))
     flood.run()
     rows = {at: vars(row) for at, row in flood.rows.items()}
-    print(json.dumps({"rows": rows, "stats": dict(flood.session.stats)}), flush=True)
+    print(json.dumps({"rows": rows, "stats": dict(flood.engine.stats)}), flush=True)
     os._exit(0)
 
 

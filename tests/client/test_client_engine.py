@@ -1248,7 +1248,7 @@ def test_interrupted_update_resumes_on_the_same_node_in_a_new_engine() -> None:
     harness.sent()
     op.begin_again()
     other = EngineHarness()
-    other.session.submit(other.now, op)
+    other.engine.submit(other.now, op)
     assert [(address, message.attempt) for address, message in other.sent()] == [(A1, 1)]
 
 
