@@ -150,3 +150,18 @@ def test_a_seeds_file_of_the_same_ring_supplies_seeds(tmp_path, directory, conte
     (tmp_path / "volume").mkdir()
     (tmp_path / directory / "n1.seeds").write_text(contents.replace("LABEL", settings.label))
     assert read_seeds(settings) == seeds
+
+
+def test_a_copy_of_an_unused_permit_creates_the_ring_again(tmp_path):
+    file = write_ring(tmp_path)[0]
+    copy = permit.permit_file(file).read_bytes()
+    ring = start(file).lineage.origin.ring
+    permit.permit_file(file).write_bytes(copy)
+    assert start(file).lineage.origin.ring == ring
+
+
+def test_rings_in_memory_without_a_permit_have_no_id_that_separates_them(tmp_path):
+    files = [write_ring(tmp_path / name, has_permits=False)[0] for name in "ab"]
+    nodes = [start(file, environ=MEMORY) for file in files]
+    assert [len(node.table.names) for node in nodes] == [3, 3]
+    assert not any(node.lineage.origin.ring for node in nodes)
