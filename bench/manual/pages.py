@@ -14,7 +14,12 @@ from bench.common.machine import ROOT
 from bench.manual.tables import Blocks
 
 PERFORMANCE = Path("dynamo/docs/reference/performance.md")
-PAGES = (Path("README.md"), PERFORMANCE, Path("dynamo/docs/internals/measurements.md"))
+PAGES = (
+    Path("README.md"),
+    PERFORMANCE,
+    Path("dynamo/docs/operating/deploy.md"),
+    Path("bench/README.md"),
+)
 MARKED = re.compile(r"^(<!-- measured: (\S+) -->\n\n)(?:.+\n)+", re.MULTILINE)
 
 

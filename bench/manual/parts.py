@@ -93,7 +93,7 @@ PARTS = {
             Run(
                 "bench features",
                 "--repeats 5",
-                "--repeats 1 --only '^(put 100 B|count)$'",
+                "--repeats 1 --only '^(... 100 B|count|Django: session.*)$'",
                 checks.workload,
             ),
             Run(

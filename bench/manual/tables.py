@@ -20,26 +20,30 @@ from dynamo.bench.results.summary import Json, failed_of
 
 Blocks = dict[str, str]  # Markdown by the name of its mark
 COLUMNS = 100
-STORES = {
-    "dynamo": "dynamo",
-    "dynamo-auth": "dynamo, authenticated",
-    "dynamo-lww": "dynamo, last write wins",
-    "etcd": "etcd",
-    "nats": "NATS KV",
-    "redis": "Redis, `WAIT 1`",
-}
-WORKLOADS = {
+STORES = {"dynamo": "dynamo", "etcd": "etcd", "nats": "NATS KV", "redis": "Redis, `WAIT 1`"}
+DEFAULT_RING = "dynamo-auth"
+WORKLOADS = {  # in the order of the README
+    SHARED: f"YCSB A, {SHARED_PROCESSES} processes",
+    "a": "YCSB A, 50% gets",
+    "b": "YCSB B, 95% gets",
     "put": "puts",
     "get": "gets",
-    "a": "YCSB A, 50% gets",
-    SHARED: f"YCSB A, {SHARED_PROCESSES} processes",
-    "b": "YCSB B, 95% gets",
     "mixed": "50% puts",
 }
 CONTENDERS = {name: NAMES[name] for name in ("native", "http", "listener", "redis")}
 _API_NAMES = re.compile(
     r"^dynamo \w+|\w+[_.]\w+|^(add|count|modify|touch)$|FakeClient|(?<=listener: )[A-Z]+"
 )
+PUBLISHED_CALLS = (
+    *("put 100 B", "get 100 B", "put 1 MB", "get 1 MB", "touch", "modify", "counter"),
+    *("put_many", "get_many", "scan", "scan a bucket of 10", "range of 10", "count"),
+    *("set: add one", "set: in"),
+    *("Django: set", "Django: get", "Django: session load and save"),
+    *("listener: SET 100 B", "listener: GET 100 B", "HTTP: PUT 100 B", "HTTP: GET 100 B"),
+    *("dynamo import", "dynamo export", "delete_all"),
+)
+SIZING_CALLS = ("get 100 B", "put 100 B", "Django: session load and save")
+PAGE_GETS = 3  # in the example of the sizing guide
 COMPARED = ("dynamo", "etcd", "nats")
 
 
@@ -90,10 +94,11 @@ def _ratios(row: dict[str, Json], variant: str = "dynamo") -> list[str]:
 
 def throughput(peers: Json) -> Blocks:
     cells, most = _cells(peers), max(peers["config"]["in_flight"])
+    stores = [DEFAULT_RING if store == "dynamo" else store for store in STORES]
     rates = [
-        [workload, *(digits(rate_and_latencies(row[store])["ops_s"]) for store in STORES)]
-        for (workload, in_flight), row in cells.items()
-        if in_flight == most
+        [workload, *(digits(rate_and_latencies(row[store])["ops_s"]) for store in stores)]
+        for workload in WORKLOADS.values()
+        if (row := cells.get((workload, most)))
     ]
     ratios = []
     for (workload, count), row in cells.items():
@@ -151,6 +156,7 @@ def features(result: Json, larger: Json) -> Blocks:
             *(cells(scaled[row["name"]])[:1] if row["name"] in scaled else [""]),
         ]
         for row in result["calls"]
+        if row["name"] in PUBLISHED_CALLS
     ]
     scale = larger["config"]["scale"]
     names = [
@@ -161,7 +167,20 @@ def features(result: Json, larger: Json) -> Blocks:
         "CPU over the peer's",
         f"CPU at {scale} times the size",
     ]
-    return {"features": table(names, rows)}
+    return {"features": table(names, rows), "sizing": sizing(result)}
+
+
+def sizing(result: Json) -> str:
+    """Describe the nodes' CPU time for single calls, and for a web page that makes several."""
+    nodes_ms = {row["name"]: row["ours"]["servers_ms"] for row in result["calls"]}
+    get, put, session = (nodes_ms[name] for name in SIZING_CALLS)
+    page = session + PAGE_GETS * get
+    return paragraph(
+        f"A get of 100 bytes takes {rounded(get)} ms, a put {rounded(put)} ms, and loading and "
+        f"saving a web session {rounded(session)} ms. A page that saves its session and reads "
+        f"{PAGE_GETS} cache entries thus takes {rounded(page)} ms, so one core of node CPU time "
+        f"serves about {round(1000 / page, -1):,.0f} pages per second."
+    )
 
 
 def scale(result: Json) -> Blocks:

@@ -13,8 +13,8 @@ from tests.support.docs.pages import DOCS, run
 pytestmark = pytest.mark.thorough
 
 
-def test_step_2_names_the_item_that_last_write_wins_would_lose() -> None:
-    text = (DOCS / "getting-started/tutorial.md").read_text("utf-8").split("\n## 3. ")[0]
+def test_step_5_names_the_item_that_last_write_wins_would_lose() -> None:
+    text = (DOCS / "getting-started/tutorial.md").read_text("utf-8").split("\n## 6. ")[0]
     names: dict[str, Any] = run(text, slow=False, name="tutorial.md")
     try:
         items = {item for cart in names["kv"].read("cart:7").siblings for item in cart}
