@@ -8,7 +8,7 @@ Each entry is written in the same transaction as its row:
     DELETED         a row of tombstones                        the last delete
     EXPIRING        a row whose other values all expire        the last expiry
     EXPIRING_HINT   a hint with a value that expires           the first expiry
-    SIBLING         a row that outlives one of its values      the first expiry
+    SIBLING         a value that does not expire with its row  the first expiry
 
 The purge reads the first two kinds, and `release` the last three. A stale entry of the last two is
 removed when it is due. In a last-write-wins bucket, only the last write decides the first two.
@@ -109,12 +109,11 @@ def _hint_key(storage_key: bytes, obj: bytes) -> bytes:
     return _entry_key(storage_key, EXPIRING_HINT, first_ms) if first_ms else b""
 
 
-def _sibling_key(storage_key: bytes, clock: dvv.Clock) -> bytes:
-    """The key of the entry for a value that expires before the rest of its row, or b""."""
+def _possible_sibling_key(storage_key: bytes, clock: dvv.Clock) -> bytes:
+    """The key that a row's `SIBLING` entry has if it has one, whatever the bucket's properties."""
     if not (first_ms := dvv.first_expiry(clock)) or len(dvv.values_of(clock)) < 2:
         return b""
-    times = dvv.expiry_times(clock)
-    return b"" if times and times[0] == first_ms else _entry_key(storage_key, SIBLING, first_ms)
+    return _entry_key(storage_key, SIBLING, first_ms)
 
 
 def _time_of(key: bytes) -> int:
@@ -198,6 +197,13 @@ class ExpiryIndex:
     def _possible_key(self, storage_key: bytes, clock: dvv.Clock) -> bytes:
         return _possible_row_key(storage_key, self.deciding(storage_key, clock))
 
+    def _sibling_key(self, storage_key: bytes, clock: dvv.Clock) -> bytes:
+        """The key of the entry for a value that does not expire with its row, or b""."""
+        if not (key := _possible_sibling_key(storage_key, clock)):
+            return b""
+        times = dvv.expiry_times(self.deciding(storage_key, clock))
+        return b"" if times and times[0] == dvv.first_expiry(clock) else key
+
     # --- updates on each change of a row or hint
 
     def update(
@@ -216,9 +222,9 @@ class ExpiryIndex:
             self.remove(key)
         if key := self._key(storage_key, new, superseded):
             self._add(key, now_ms)
-        if may_have_entries and (key := _sibling_key(storage_key, old)):
+        if may_have_entries and (key := _possible_sibling_key(storage_key, old)):
             self.remove(key)
-        if key := _sibling_key(storage_key, new):
+        if key := self._sibling_key(storage_key, new):
             self._add_once(key, now_ms)
 
     def counted_entries(self, storage_key: bytes, record: bytes) -> list[bytes]:
@@ -226,7 +232,7 @@ class ExpiryIndex:
         if not intact(storage_key, record):
             return []
         clock = dvv.decode(record[CHECKSUM_BYTES:])
-        keys = self._possible_key(storage_key, clock), _sibling_key(storage_key, clock)
+        keys = self._possible_key(storage_key, clock), _possible_sibling_key(storage_key, clock)
         queues = self.queues
         return [x for x in keys if (queue := queues.get(x[:_PREFIX_BYTES])) and x < queue.counted]
 
@@ -300,7 +306,7 @@ class ExpiryIndex:
         self, storage_key: bytes, clock: dvv.Clock, superseded: Any, now_ms: int
     ) -> bool:
         """Write the entries that a row lacks, and return whether there were any."""
-        keys = self._key(storage_key, clock, superseded), _sibling_key(storage_key, clock)
+        keys = self._key(storage_key, clock, superseded), self._sibling_key(storage_key, clock)
         if keys[0] and self._verified_count < VERIFIED_MAX and not self.is_verified(keys[0]):
             partition = partition_of_storage_key(storage_key)
             self._verified.setdefault(partition, set()).add(digest(keys[0]))
@@ -410,7 +416,7 @@ class ExpiryIndex:
         for storage_key, record in self._store.scan(OBJECTS):
             assert intact(storage_key, record), "Y7: a corrupt row has no known entry"
             clock = dvv.decode(record[CHECKSUM_BYTES:])
-            required += [self._key(storage_key, clock, ()), _sibling_key(storage_key, clock)]
+            required += [self._key(storage_key, clock, ()), self._sibling_key(storage_key, clock)]
             allowed.add(self._possible_key(storage_key, clock))
         for key in filter(None, required):
             if partition_of_storage_key(key) not in self.rows_to_check:

@@ -189,6 +189,29 @@ def test_a_released_value_still_hides_an_older_write_under_last_write_wins():
         assert "k" not in alone
 
 
+@pytest.mark.invariant("I34")
+@pytest.mark.parametrize("last_write", ["delete", "shorter TTL"])
+def test_an_older_write_that_expires_after_the_last_write_is_released(last_write):
+    with Ring(nodes=3) as ring:
+        left, right = (ring.client(via=name, r=1, w=1) for name in ("n1", "n2"))
+        left.set_properties(conflicts="newest")
+        left["k"] = "first"
+        ring.wait_converged()
+        ring.kill("n3")
+        ring.partition({"n1"}, {"n2"})
+        left.put("k", LARGE, ttl=100)
+        ring.advance(1)
+        if last_write == "delete":
+            del right["k"]
+        else:
+            right.put("k", "last", ttl=10)
+        ring.heal()
+        ring.advance(30)
+        assert large_holders(ring, "n1", "n2") == ["n1", "n2"]
+        ring.advance(150)
+        assert large_holders(ring, "n1", "n2") == []
+
+
 def test_released_crdts_and_groups_start_again_empty():
     with Ring(nodes=3) as ring:
         kv = ring.client()
