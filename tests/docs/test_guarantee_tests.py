@@ -1,4 +1,4 @@
-"""The lists of statements quote the guarantees and operating guides, and name tests that exist."""
+"""The lists of statements quote the manual, and name tests that exist."""
 
 from __future__ import annotations
 
@@ -71,3 +71,16 @@ def test_the_operating_guides_are_quoted_and_their_tests_exist() -> None:
         assert [
             cited for tests in statements.values() for cited in tests if not exists(cited)
         ] == []
+
+
+def test_each_limit_names_tests_that_exist() -> None:
+    limits = tomllib.loads((ROOT / "tests/docs/limit_statements.toml").read_text("utf-8"))
+    items = [
+        re.sub(r"\*\*|\[|\]\(.*?\)", "", item)
+        for heading, text in sections("reference/limits.md").items()
+        if heading != "Main limits"
+        for item in re.findall(r"^- (.*)", text, flags=re.MULTILINE)
+    ]
+    assert [item for item in items if not item.startswith(tuple(limits))] == []
+    assert len(items) == len(limits)
+    assert [cited for tests in limits.values() for cited in tests if not exists(cited)] == []

@@ -134,6 +134,12 @@ def test_a_replaced_put_that_gets_a_new_dot_does_not_win_under_last_write_wins(w
     assert manual_ring.read(coordinator, r=3) == ["last"]
 
 
+def test_a_replaced_put_that_gets_a_new_dot_becomes_a_sibling() -> None:
+    manual_ring = deliver_a_replaced_put_late("siblings", 1, "retire_after_rollback")
+    manual_ring.settle()
+    assert manual_ring.read(manual_ring.owners()[0], r=3) == ["first", "last"]
+
+
 def deliver_first_update_late(manual_ring: ManualRing, *calls) -> str:
     """As above, for an update and the calls that replace it. Return their coordinator."""
     coordinator, _, late = manual_ring.owners()

@@ -18,6 +18,7 @@ from tests.docs.limits.steps import (
     two_sites,
 )
 from tests.support.applications import web_apps
+from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.simulated.connections import held, primary_of
 
 pytestmark = pytest.mark.thorough
@@ -208,3 +209,16 @@ def test_rows_whose_checksums_cancel_out_leave_a_merkle_root_unchanged():
         for key in keys:
             replica.purge(key, rows[key])
         assert (replica.keys < 65, replica.trees.root(0)) == (True, root)
+
+
+def test_a_copy_of_a_running_node_is_taken_for_the_original():
+    manual_ring, twin = ManualRing(), ManualRing()  # runs are deterministic
+    first = manual_ring.owners()[0]
+    manual_ring.put(first, "before")
+    twin.put(first, "before")
+    manual_ring.put(first, "after", context=manual_ring.context(first))
+    copy = manual_ring.nodes[first] = twin.nodes[first]
+    manual_ring.stores[first] = twin.stores[first]
+    assert manual_ring.read(first, r=1) == ["before"]
+    manual_ring.settle()
+    assert copy.stats["rolled_back"] == 0

@@ -17,5 +17,6 @@
     strings       converts between stored payloads and Redis strings
     parser, replies    the two directions of the wire protocol
 
-The listener shares the ring clients and the limits of the HTTP API.
+The listener shares the ring clients and the limits of the HTTP API. A command that depends on its
+key, such as `INCR` or `SET NX`, is a get and a put on the condition that the key has not changed.
 """
