@@ -187,7 +187,7 @@ def test_the_manual_names_only_existing_alerts() -> None:
 
 def test_the_configurations_in_the_manual_are_valid(tmp_path: Path) -> None:
     configs = [yaml.safe_load(x.text) for x in blocks(PAGE) if "scrape_" in x.text]
-    del configs[1]["scrape_configs"][0]["kubernetes_sd_configs"]  # not in Debian's build
+    del configs[0]["scrape_configs"][0]["kubernetes_sd_configs"]  # not in Debian's build
     for config in configs:
         (tmp_path / "prometheus.yaml").write_text(yaml.safe_dump(config), "utf-8")
         assert promtool(tmp_path, "check", "config", "prometheus.yaml") == ""

@@ -38,6 +38,7 @@ from dynamo.sim.clients.actions import BUCKETS, choose
 from dynamo.sim.clients.watchers import WatchClients
 from dynamo.sim.clients.workload import LoadPacer, SimClient
 from dynamo.sim.cluster.checked_world import CheckedWorld
+from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import Fault, schedule
 from dynamo.sim.failures.force import ForcedBranches
 from dynamo.sim.failures.limits import LossLimits
@@ -77,7 +78,7 @@ class Report:
     simulated_ms: int
     rested_ms: int
     marks: dict[str, int]
-    world: CheckedWorld
+    world: World
 
     def story(self) -> str:
         """Return a readable failure report."""
