@@ -132,7 +132,7 @@ def test_a_node_is_checked_again_when_a_frame_shows_another_boot(before, after, 
     nodes = Nodes(before, PREVIOUS, PREVIOUS, PREVIOUS)
     for boot, release in enumerate((before, after), 1):
         nodes.releases[A1] = release
-        nodes.session.receive(nodes.now, A1, frames.encode_frame(TAG, "n1", boot, 0, []))
+        nodes.engine.receive(nodes.now, A1, frames.encode_frame(TAG, "n1", boot, 0, []))
         nodes.put()
         nodes.run()
     assert nodes.addresses(m.Put)[1:] == [target]
@@ -141,9 +141,9 @@ def test_a_node_is_checked_again_when_a_frame_shows_another_boot(before, after, 
 @pytest.mark.parametrize(("restarted", "checks"), [(NEW, 0), (PREVIOUS, 1), (OLD, 1)])
 def test_a_node_is_checked_again_after_its_connection_broke(restarted, checks):
     nodes = Nodes(NEW, NEW, NEW, NEW, via="n1")
-    nodes.session.lost(nodes.now, A1)
+    nodes.engine.lost(nodes.now, A1)
     nodes.releases[A1] = restarted
-    nodes.session.reachable(nodes.now, A1)
+    nodes.engine.reachable(nodes.now, A1)
     nodes.put()
     (op,) = nodes.run()
     assert isinstance(op.error, dynamo.ConfigurationError) == (restarted == OLD)
@@ -153,8 +153,8 @@ def test_a_node_is_checked_again_after_its_connection_broke(restarted, checks):
 
 def test_a_write_moves_on_at_once_from_a_restarted_node_that_is_not_ready():
     nodes = Nodes(NEW, NEW, NEW, NEW)
-    nodes.session.lost(nodes.now, A1)
-    nodes.session.reachable(nodes.now, A1)
+    nodes.engine.lost(nodes.now, A1)
+    nodes.engine.reachable(nodes.now, A1)
     respond = nodes.respond
     nodes.respond = lambda to, x: failed(x.req, m.NOT_READY) if to == A1 else respond(to, x)
     op = nodes.put()
@@ -171,7 +171,7 @@ def test_a_write_moves_on_if_the_check_gets_no_response(fault, took_ms):
     op = nodes.put()
     if fault == "lost":
         nodes.sent()
-        nodes.session.lost(nodes.now, A1)
+        nodes.engine.lost(nodes.now, A1)
     nodes.run()
     assert (op.error, op.uncertain, nodes.addresses(m.Put)) == (None, False, [A2])
     assert took_ms <= op.ended_ms - op.started_ms < took_ms + 120
@@ -182,7 +182,7 @@ def test_an_always_available_write_finds_the_last_responding_node():
     nodes.releases |= dict.fromkeys((A1, A2, A3), SILENT)
     nodes.wait(500)
     op = Op(m.Put, KEY, nodes.now + 900, PutParams(0, 0, m.SLOPPY | m.ALWAYS_AVAILABLE, 0, b"v"))
-    nodes.session.submit(nodes.now, op)
+    nodes.engine.submit(nodes.now, op)
     nodes.run()
     assert (op.error, nodes.addresses(m.Put)) == (None, [A4])
 

@@ -144,7 +144,7 @@ def test_another_node_can_report_a_clock_but_not_what_the_client_has_seen():
 
 def test_a_frame_for_a_node_that_has_just_been_forgotten_has_no_stamp():
     """The failure of one frame can release the receiver of the next."""
-    assert EngineHarness().session.stamp(5, "127.0.0.1:9")[0] == stamped_boot(0)
+    assert EngineHarness().engine.stamp(5, "127.0.0.1:9")[0] == stamped_boot(0)
 
 
 def test_a_put_that_is_forwarded_on_a_stalled_first_connection_does_not_revive_a_deleted_key():
