@@ -71,8 +71,9 @@ class RetryChecker(Checker):
         if asked.responded_ms > op.asked_ms:
             return
         for node in replicas:
-            # Each failure of a node sets the time of its next probe.
-            has_failed = node.avoided or max(node.probe_ms, node.outside_ms) > op.asked_ms
+            # A failure sets the time of the next probe, unless it is that of a first connection.
+            failed_ms = max(node.probe_ms, node.outside_ms, node.refused_ms)
+            has_failed = node.avoided or failed_ms > op.asked_ms
             times = self._responses[node]
             if not has_failed and any(op.asked_ms < at_ms < op.retry_at_ms for at_ms in times):
                 text = f"{client.name} did not retry on {node.name} while {asked.name} was silent"
