@@ -204,9 +204,9 @@ def test_the_readme_repeats_rows_of_the_table_of_faults():
 @pytest.mark.heavy
 @pytest.mark.net
 def test_a_real_part_is_measured_and_formatted(tmp_path):
-    result = processes.measure(PARTS["crdts"].runs[0], True, tmp_path)
-    names = [line.split("|")[1] for line in tables.crdts(result)["crdts"].splitlines()]
-    assert names == [line.split("|")[1] for line in marked()["crdts"].splitlines()]
+    result = processes.measure(PARTS["gateway"].runs[0], True, tmp_path)
+    names = [line.split("|")[1] for line in tables.gateway(result)["gateway"].splitlines()]
+    assert names == [line.split("|")[1] for line in marked()["gateway"].splitlines()]
 
 
 @pytest.mark.net

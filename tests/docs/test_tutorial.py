@@ -20,5 +20,5 @@ def test_step_5_names_the_item_that_last_write_wins_would_lose() -> None:
         items = {item for cart in names["kv"].read("cart:7").siblings for item in cart}
         last_write = names["kv"].get("cart:7", merge=dynamo.merge.newest)
     finally:
-        names["ring"].close()
+        names["sim"].close()
     assert re.findall(r"the\s+(\w+)\s+would\s+be\s+lost", text) == [*items - {*last_write}]

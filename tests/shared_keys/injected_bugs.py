@@ -96,7 +96,7 @@ def must_exist_is_checked_only_by_the_read(patch):
 
 
 def must_exist_only_guards_the_function(patch):
-    def modify_existing(calls, key, change, options, merge):
+    def modify_existing(calls, key, change, options, merge, is_bulk):
         def guarded(value):
             if value is None:
                 raise KeyMissing("no value")

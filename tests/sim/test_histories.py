@@ -14,20 +14,28 @@ pytestmark = pytest.mark.timeout(600)
 WITH_ERRORS = ("pause", "blip", "short isolation", "lasting isolation")
 CORE_CALLS = {"write", "write short", "discard", "touch", "delete", "nothing"}
 CORE_CALLS |= {"write value", "write set"}
+# Each list has its own ring. All histories at once would exhaust the client's retry budget.
 SELECTIONS = {
-    "core": [x for x in histories("set", "counter", "mixed") if CORE_CALLS.issuperset(x[1:])],
-    "all": histories(*CALLS),
+    "core": [[x for x in histories("set", "counter", "mixed") if CORE_CALLS.issuperset(x[1:])]],
+    "all": [histories(bucket) for bucket in CALLS],
 }
+
+
+def results_of(selection: str, outage, nodes: int, has_new_clients: bool):
+    results = {}
+    for chosen in SELECTIONS[selection]:
+        results |= run(chosen, outage, nodes, has_new_clients)
+    return results
 
 
 @cache
 def healthy_results(selection: str, nodes: int, has_new_clients: bool):
-    return run(SELECTIONS[selection], HEALTHY, nodes, has_new_clients)
+    return results_of(selection, HEALTHY, nodes, has_new_clients)
 
 
 def compare(selection: str, outage: str, nodes: int, has_new_clients: bool) -> None:
     expected = healthy_results(selection, nodes, has_new_clients)
-    results = run(SELECTIONS[selection], OUTAGES[outage], nodes, has_new_clients)
+    results = results_of(selection, OUTAGES[outage], nodes, has_new_clients)
     valid = [history for history in results if not expected[history].errors]
     compared = [x for x in valid if not (outage in WITH_ERRORS and results[x].errors)]
     assert len(compared) > 0.75 * len(results)

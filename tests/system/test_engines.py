@@ -71,7 +71,7 @@ def test_replacing_one_node_at_a_time_moves_a_ring_to_sqlite(tmp_path, monkeypat
         for count, name in enumerate(ring.nodes, 1):
             ring.stop(name)
             if count == 1:
-                with pytest.raises(NodeFailed, match="pip install rocksdict"):
+                with pytest.raises(NodeFailed, match="rocksdict is not installed"):
                     ring.start(name)
             shutil.rmtree(tmp_path / name / "data")
             ring.start(name)
