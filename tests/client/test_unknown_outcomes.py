@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 import dynamo
+from dynamo.client.causality import uncertain_puts
 from dynamo.core.base import messages as m
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
@@ -189,8 +190,12 @@ def test_a_put_does_not_replace_a_timed_out_change_of_a_value_that_it_has_not_re
     assert any("theirs" in items for items in kv.read("k").siblings)
 
 
-def test_successive_puts_do_not_replace_a_timed_out_change_that_they_have_not_read():
+@pytest.mark.parametrize("contexts_max", [uncertain_puts.CONTEXTS_MAX, 0])
+def test_successive_puts_do_not_replace_a_timed_out_change_that_they_have_not_read(
+    contexts_max, monkeypatch
+):
     """The context of such a put covers the dot of "theirs", which was superseded by then."""
+    monkeypatch.setattr(uncertain_puts, "CONTEXTS_MAX", contexts_max)
     with Ring(nodes=3, partitions=1) as ring:
         kv, other = ring.client(), ring.client()
         kv["k"] = ["first"]

@@ -18,6 +18,7 @@ network partition can keep that from them. Puts are therefore named for a while,
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Container
 from contextlib import AbstractContextManager, suppress
 from typing import Any, NamedTuple
 
@@ -62,7 +63,12 @@ class UncertainPuts:
         with self._lock:
             self._earlier_contexts[context] = {x: earlier.get(x, sent) for x in sibling_ids}
             if len(self._earlier_contexts) > CONTEXTS_MAX:
-                self._earlier_contexts.popitem(last=False)
+                self._stop_naming(self._earlier_contexts.popitem(last=False)[1])
+
+    def _stop_naming(self, put_ids: Container[bytes]) -> None:
+        """Leave these puts as siblings, because it is no longer known who has read their basis."""
+        for key, puts in self.by_key.items():
+            self.by_key[key] = tuple(put for put in puts if put.put_id not in put_ids)
 
     def _before_siblings(self, context: bytes) -> dict[bytes, bytes]:
         earlier: dict[bytes, bytes] = {}
