@@ -50,7 +50,7 @@ def for_host(number: int, text: str, shown: int = 1) -> str:
 
 
 def deploy(operator: Operator, release: str, with_second_disk: int = WITH_SECOND_DISK) -> str:
-    operator.install(WORKSTATION, CURRENT)
+    operator.install(WORKSTATION, release)
     for number in (1, 2, 3):
         operator.new_host(number, release)
     printed = operator.type_in(text_of(THREE_HOSTS, "2. Configure"))
@@ -62,6 +62,11 @@ def deploy(operator: Operator, release: str, with_second_disk: int = WITH_SECOND
     operator.run(f"sed -i 's|^data_dir.*|{setting}|' prod/n{with_second_disk}.toml")
     operator.type_in(text_of(THREE_HOSTS, "3. Start the nodes under systemd"))
     return printed + operator.type_in(text_of(THREE_HOSTS, "4. Connect an application"))
+
+
+def host_states(operator: Operator) -> list[str]:
+    show = "systemctl show -p MainPID dynamo@n*; ls /opt /var/lib; /opt/dynamo/bin/pip freeze"
+    return [operator.hosts.run(number, show) for number in operator.members]
 
 
 def upgrade(operator: Operator) -> None:
@@ -253,8 +258,17 @@ def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(operator: Operato
     deploy(operator, PREVIOUS)
     operator.members = (1, 2, 3)
     operator.run(f"cp {operator.folder}/wheels/dynamo_ring-*.whl .")
-    with operator.writing():
+    with operator.writing(operator.install_application(PREVIOUS)):
         upgrade_runbook.follow_the_page(operator)
+        operator.run(upgrade_runbook.UPGRADE)
+
+        # A touch changes the storage format, once every node knows that all are upgraded.
+        touch = "dynamo touch 7 --ttl 24h --bucket carts"
+        operator.run(f"while {upgrade_runbook.DOWNGRADE} --dry-run; do {touch}; done")
+        before = host_states(operator)
+        refusal = operator.run(upgrade_runbook.DOWNGRADE, code=8)
+        assert f"{PREVIOUS} cannot read the storage format" in " ".join(refusal.split())
+        assert host_states(operator) == before
     operator.verify()
 
 
@@ -300,14 +314,10 @@ def test_an_older_ring_is_refused_and_then_upgraded_with_a_full_stop(operator: O
     operator.run("dynamo backup saved --fetch")
     operator.run(f"cp {wheels}/dynamo_ring-*.whl .; {upgrade_runbook.PLACE_WHEELS}")
 
-    def host_states() -> list[str]:
-        show = "systemctl show -p MainPID dynamo@n*; ls /opt /var/lib; /opt/dynamo/bin/pip freeze"
-        return [operator.hosts.run(number, show) for number in operator.members]
-
-    before = host_states()
+    before = host_states(operator)
     operator.run(upgrade_runbook.INSTALL)
     upgrade_runbook.check_refusals(operator)
-    assert host_states() == before
+    assert host_states(operator) == before
 
     stop, install, start = (text_of(RESTARTS, FULL_STOP, number=x) for x in range(3))
     operator.type_in(stop)

@@ -122,11 +122,11 @@ class Operator(Terminal):
         self.hosts.run(number, "rm /etc/systemd/system/*/broken.conf; systemctl daemon-reload")
 
     @contextmanager
-    def writing(self) -> Iterator[None]:
+    def writing(self, python: str = "python") -> Iterator[None]:
         """Run an application meanwhile. None of its calls may fail."""
         self.round += 1
         self.busy, result = f"{self.round}/", self.folder / "written.json"
-        program = f"python -c {shlex.quote(WRITER)} {self.round} > {result} 2> {result}.log"
+        program = f"{python} -c {shlex.quote(WRITER)} {self.round} > {result} 2> {result}.log"
         self.run(f"rm -f stop-writer; {program} & writer=$!")
         yield
         self.run(f"touch stop-writer; wait $writer || {{ cat {result}.log; false; }}")
@@ -139,6 +139,13 @@ class Operator(Terminal):
         commands = for_wheel(release, text_of(THREE_HOSTS, "1. Install"))
         python = self.python_of.get(number, "python3.14")
         self.hosts.run(number, commands.replace("python3.14", python))
+
+    def install_application(self, release: str) -> str:
+        """Install a client that upgrades do not change, and return the path of its Python."""
+        wheel = f"{self.folder}/wheels/dynamo_ring-{release}-*.whl"
+        self.run(f"python3.14 -m venv /opt/shop && /opt/shop/bin/pip install -q {wheel}")
+        assert release in self.run("/opt/shop/bin/dynamo --version")
+        return "/opt/shop/bin/python"
 
     def new_host(self, number: int, release: str) -> None:
         self.hosts.boot(number)
