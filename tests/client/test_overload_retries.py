@@ -46,6 +46,19 @@ def test_calls_are_not_resent_while_all_of_them_time_out():
     assert harness.engine.stats["retries_spared"] >= 500
 
 
+@pytest.mark.invariant("I44")
+@pytest.mark.parametrize("code", [m.NOT_READY, m.NOT_A_MEMBER])
+def test_calls_are_not_resent_from_a_silent_node_that_was_already_avoided(code):
+    harness = EngineHarness()
+    harness.put()
+    for _ in range(3):
+        ((address, put),) = puts_sent(harness)
+        harness.answer(address, m.Failed(put.req, code, ""))
+        harness.wait(50)
+    resends_during_silence(harness, 200)
+    assert resends_during_silence(harness, 500) == 0
+
+
 def test_any_number_of_calls_can_fail_over_again_after_a_time_without_timeouts():
     harness = EngineHarness()
     resends_during_silence(harness, 200)

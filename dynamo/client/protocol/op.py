@@ -512,7 +512,8 @@ class NodeState:
 
     def silent(self, now_ms: int) -> None:
         """Record that an attempt timed out without a response."""
-        self.failed(now_ms)
+        if not self.avoided:
+            self.failed(now_ms)
         self.note = "silent"
         if self.silent_ms < 0:
             self.silent_ms = now_ms
