@@ -5,6 +5,7 @@ Run them with `.ci/wine`, which installs that Python. The nodes run on Linux.
 
 import json
 import os
+import re
 import subprocess
 from contextlib import closing
 from http.client import HTTPConnection
@@ -136,8 +137,11 @@ def ring():
 
 
 def tutorial():
+    """Return the examples from the step at which the page tells users of Windows to begin."""
     page = (pages.DOCS / "getting-started/tutorial.md").read_text()
-    return "\n".join(block.text for block in pages.programs(page, slow=False))
+    (step,) = re.findall(r"Windows .* begin at step (\d)", page)
+    steps = page[page.index(f"## {step}. ") :]
+    return "\n".join(block.text for block in pages.programs(steps, slow=False))
 
 
 @pytest.mark.parametrize("suite", SUITES)
