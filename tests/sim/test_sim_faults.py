@@ -493,6 +493,18 @@ def test_next_disk_loss_waits_until_the_wiped_node_has_caught_up() -> None:
     assert limits.may_lose("n2"), "n1 has caught up"
 
 
+def test_a_wiped_node_that_has_not_found_its_ring_has_not_caught_up() -> None:
+    cluster = FaultSimulatedRing()
+    cluster.put()
+    limits = LossLimits(cluster.world, 2)
+    assert limits.may_lose("n1")
+    cluster.world.wipe("n1")
+    cluster.world.network.cut([("n2", "n1"), ("n3", "n1")], hold=False)
+    cluster.world.start("n1")
+    cluster.run(500)
+    assert not limits.may_lose("n2")
+
+
 def test_the_copy_on_a_removed_node_does_not_permit_the_loss_of_the_other():
     cluster = FaultSimulatedRing()
     cluster.world.kill("n3")

@@ -139,6 +139,7 @@ class LossLimits:
         touched.pop(name, None)
         return all(
             (node := hosts[other].node) is not None
+            and node.cluster.knows_all_partitions
             and node.ready
             and not node.replica.has_lost_rows
             and not node.components.loss_outcomes.view()["healing"]["arcs"]
