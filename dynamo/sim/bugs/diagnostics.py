@@ -52,7 +52,7 @@ def any_node_called_safe_to_stop(patcher: Patcher) -> None:
 @bug("I31: a node that is up may still lack writes", "I31", trigger=_drill())
 def recovering_ring_called_healthy(patcher: Patcher) -> None:
     """Health checks ignore pending hints and unsynced replicas."""
-    kept = tuple(check for check in checks.CHECKS if check.name in ("keys", "nodes"))
+    kept = tuple(check for check in checks.CHECKS if check.name in ("keys", "nodes", "versions"))
     patcher.set(checks, "CHECKS", kept)
 
 
