@@ -405,6 +405,16 @@ def test_failure_just_after_a_fault_is_allowed(bench: Bench) -> None:
     assert asker.later().fails() == ["I13"]
 
 
+def test_failure_just_after_a_slow_step_is_allowed(bench: Bench) -> None:
+    """A step that begins on a slow host can last far longer than the fault."""
+    asker, host = Asker(bench), bench.world.hosts[bench.other]
+    host.limit(sync_ms=3_000)
+    host.capacity.finish_step(host.node, True, bench.world.now_ms)
+    host.limit(sync_ms=0)
+    assert asker.later(3_020).fails() == []
+    assert asker.later().fails() == ["I13"]
+
+
 def test_sloppy_put_must_succeed_with_one_replica_and_a_fallback(bench: Bench) -> None:
     asker = Asker(bench)
     for name in bench.owners[:2]:

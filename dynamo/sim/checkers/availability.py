@@ -101,6 +101,9 @@ class AvailabilityChecker(Checker):
             return  # the thawed node's frames look old for a while, and are dropped as expired
         if not world.is_clear or any(what.startswith("forced") for what in world.marks):
             return
+        capacities = [host.capacity for host in world.hosts.values() if host.capacity]
+        if any(x.slow_until_ms + self._settle_ms > started_ms for x in capacities):
+            return  # a slow host that catches up is a change of the topology too
         is_spanning = op.kind is not m.Range and op.params.sites
         hosts = (
             list(world.hosts) if is_spanning else world.network.in_site(client.home, world.hosts)

@@ -23,6 +23,7 @@ class Capacity:
         self.message_us = message_us
         self.sync_ms = sync_ms
         self.admission = Admission()
+        self.slow_until_ms = 0  # when the latest step that took any time ends
         self._free_us = 0  # when the latest step ends
         self._work_us = 0
 
@@ -53,4 +54,6 @@ class Capacity:
         sync_us = self.sync_ms * 1_000 if wrote else 0
         node.step_times.record(self._work_us, sync_us, node.turn.now_ms)
         self._free_us = max(self._free_us, now_ms * 1_000) + self._work_us + sync_us
+        if self._work_us or sync_us:
+            self.slow_until_ms = self.free_ms
         return self.free_ms - now_ms
