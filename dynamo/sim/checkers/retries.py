@@ -70,8 +70,9 @@ class RetryChecker(Checker):
         (asked,) = op.asked
         if asked.responded_ms > op.asked_ms:
             return
-        if any(max(node.checked_ms, node.release_ms) >= op.retry_at_ms for node in replicas):
-            return  # the retry may have waited for the check of its node's release
+        others = (node for node in replicas if node is not asked)
+        if op.kind is m.Put and any(node.checked_ms >= op.retry_at_ms for node in others):
+            return  # the retry is still waiting for the check of its node's release
         for node in replicas:
             # A failure sets the time of the next probe, unless it is that of a first connection.
             failed_ms = max(node.probe_ms, node.outside_ms, node.refused_ms)
