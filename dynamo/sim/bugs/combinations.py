@@ -52,7 +52,7 @@ def removed_site_believed(patcher: Patcher) -> None:
     removed_node_believed(patcher)
 
 
-@bug("G9", *READ_INVARIANTS, trigger=FIRST_SITE_REBUILT)
+@bug("G9", "G9", *READ_INVARIANTS, trigger=FIRST_SITE_REBUILT)
 def first_site_founds_again(patcher: Patcher) -> None:
     """A first site that has lost all its disks creates an empty ring while it is cut off."""
     empty_disk_creates_ring(patcher)

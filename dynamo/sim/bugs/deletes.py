@@ -159,7 +159,7 @@ def collected_while_a_hint_lives(patcher: Patcher) -> None:
     _hide_hints_from_collection(patcher)
 
 
-@bug("Y5, riak_kv#679", "I3", "I1", "I5", trigger=disk_rollbacks, rare=True)
+@bug("Y5, riak_kv#679", "I3", "I1", "I5", "I4", trigger=disk_rollbacks, rare=True)
 def old_disk_believed(patcher: Patcher) -> None:
     """A disk that missed a collection brings back what was deleted."""
     patcher.set(SweepMarks, "_quarantine", lambda self, partition: None)

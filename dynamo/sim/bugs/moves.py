@@ -57,6 +57,7 @@ def no_fence(patcher: Patcher) -> None:
     "I1",
     "I12",
     "I4",
+    "I3",
     trigger=moving(r=1, w=3, weather=NetworkConditions(delay_ms=3, jitter_ms=15)),
     rare=True,
 )
