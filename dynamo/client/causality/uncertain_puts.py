@@ -66,7 +66,7 @@ class UncertainPuts:
                 self._stop_naming(self._earlier_contexts.popitem(last=False)[1])
 
     def _stop_naming(self, put_ids: Container[bytes]) -> None:
-        """Leave these puts as siblings, because it is no longer known who has read their basis."""
+        """Leave these puts as siblings, because their earlier contexts have been evicted."""
         for key, puts in self.by_key.items():
             self.by_key[key] = tuple(put for put in puts if put.put_id not in put_ids)
 
